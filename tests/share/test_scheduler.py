@@ -133,7 +133,7 @@ def test_a_costly_attempt_is_followed_by_a_rest_that_makes_up_for_it(scheduler):
     assert scheduler.rest_of(agenda).until == 2000
 
 
-@pytest.mark.parametrize(("seconds", "length"), [(0.002, 2000), (1.0, 100)])
+@pytest.mark.parametrize(("seconds", "length"), [(0.002, 4000), (1.0, 100)])
 def test_the_rest_of_short_steps_also_makes_up_for_the_watching(scheduler, seconds, length):
     agenda = Agenda()
     scheduler.note_alone("kind", 1.0, seconds, is_steady=True)
@@ -149,7 +149,7 @@ def test_failures_of_any_workload_lengthen_the_rests_until_sharing_has_paid(sche
 
     for _ in range(2):
         scheduler.note_alone("kind", 1.0, 0.002, is_steady=True)
-    assert [length_of_a_rest() for _ in range(6)] == [2000, 4000, 8000, 16_000, 32_000, 32_000]
+    assert [length_of_a_rest() for _ in range(5)] == [4000, 8000, 16_000, 32_000, 32_000]
     for _ in range(30):
         scheduler.note_shared("kind", 1.0, 0.001)
-    assert length_of_a_rest() == 2000
+    assert length_of_a_rest() == 4000

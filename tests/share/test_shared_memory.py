@@ -220,9 +220,9 @@ def test_a_remote_joiner_gets_its_own_precision_and_rounds_nothing_for_a_local_o
             print("got", args[0].bits, flush=True)
             return plain(bucket, *args)
 
-        def encode(*args, plain=stream.GradientStream.encode):
-            print("sent", args[-1], flush=True)
-            return plain(*args)
+        def encode(*args, plain=stream.GradientStream.encode, **named):
+            print("sent", named["bits"], flush=True)
+            return plain(*args, **named)
 
         stream.Reference.follow = note
         stream.GradientStream.encode = encode

@@ -26,7 +26,10 @@ _LONGEST = 4.0
 """The seconds of a nap while joiners are connected. The look after it costs 10 to 20 ms."""
 
 _FIRST = 100
-"""The passes before the first such nap. No nap takes more than half as many as have come before."""
+"""The passes before the first such nap. A nap takes half as many as have come before."""
+
+_TINY_PASS = 0.01
+"""Seconds of a pass below which all naps are of the longest, since looks would cost a hundredth."""
 
 _BEFORE_RETRY = 8
 """The passes between a nap and the end of the scheduler's rest, which begins by watching some."""
@@ -109,7 +112,7 @@ class Nap:
         if not window:
             return
         now = _time.now()
-        is_short = now - self._step_time < window * _SHORT_PASS
+        seconds = (now - self._step_time) / window
         self._stepped_at = passes
         self._step_time = now
         if self.is_on:
@@ -117,8 +120,10 @@ class Nap:
             self._woke_at = passes
             return
         self._steps_awake += 1
-        last_pass = min(self._rest_ends - _BEFORE_RETRY, 1.5 * passes)
-        is_worth_it = is_short and last_pass > passes + window + _BEFORE_RETRY
+        last_pass = self._rest_ends - _BEFORE_RETRY
+        if seconds >= _TINY_PASS:
+            last_pass = min(last_pass, 1.5 * passes)
+        is_worth_it = seconds < _SHORT_PASS and last_pass > passes + window + _BEFORE_RETRY
         if is_worth_it and passes >= _FIRST and self._steps_awake >= _STEPS_BETWEEN:
             self._window = window
             self._begin(last_pass, now + _LONGEST)
@@ -157,8 +162,10 @@ class Nap:
         if self.scaled is not None:
             loss = self.scaled[1]
             self.scaled = None
-        is_number = loss.is_cpu and not loss.ndim and loss.is_floating_point()
-        value = loss.item() if is_number else copy_of(loss)
+        # Unlike `item`, `tolist` needs no dispatcher, whose code a pass drives out of the cache.
+        value: Any = loss.tolist() if loss.is_cpu and not loss.ndim else None
+        if type(value) is not float:
+            value = copy_of(loss)
         result = run()
         now = _time.now()
         if now >= self._status_at:

@@ -52,11 +52,11 @@ _LONGEST_PAUSE = 1024
 _PATIENCE = 100
 """The time before sharing is tried again, as a multiple of what it has lost. So tries cost 1 %."""
 
-_CHEAPEST_ATTEMPT = 0.04
-"""The seconds that any attempt loses, since some twenty steps around it are watched."""
+_CHEAPEST_ATTEMPT = 0.08
+"""The seconds that any attempt loses, by its checks and some twenty watched steps."""
 
-_MOST_DOUBLINGS = 4
-"""Each failed attempt in a row doubles the shortest rest, which so grows from 4 s to a minute."""
+_MOST_DOUBLINGS = 3
+"""Each failed attempt in a row doubles the shortest rest, which so grows from 8 s to a minute."""
 
 _WARM_UP = 4
 """Steps that are watched before a rest ends, so that the ways know the script's present habits."""

@@ -50,8 +50,11 @@ _MOMENTUM = 0.8
 
 _COMPILED_FROM = 1 << 22
 
-JOINER_PARTS = 16
-"""A joiner's groups are small, since it computes while the others are on the link."""
+JOINER_PARTS = 8
+"""A joiner's groups are small, since it computes while the others are on the link.
+
+Each takes some 70 launches in a step, so more of them would hold up a fast GPU.
+"""
 
 _SAMPLED = 32
 """So many parameters, or up to twice as many, show how far the weights have moved."""
