@@ -77,6 +77,51 @@ def test_the_points_of_a_long_nap_are_those_of_watched_passes():
     assert napped == watched
 
 
+TINY = """
+Spend.apply = lambda x: x
+train(track(Net(8, 4)), 80)
+"""
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_patched"),
+    [
+        ("", "", False),
+        ("", "torch.optim.SGD(Net(8, 4).parameters())", True),
+        ("", "spend(1); torch.ones((), requires_grad=True).backward()", True),
+        ("torch.compile(lambda x: x + 1, backend='eager')(torch.ones(1))", "", True),
+    ],
+    ids=["steady", "new optimizer", "pause", "compiled"],
+)
+def test_calls_are_not_patched_in_tiny_passes(share, before, after, is_patched):
+    ask = "print('patched:', hasattr(nn.Module.__call__, '__wrapped__'))"
+    result = share("\n".join([before, TINY, after, ask]), hosts=1)
+    assert f"patched: {is_patched}" in result.output
+    assert [loss for _, loss in result.figures["losses"]][:80] == result.python["records"]
+
+
+def test_a_joiner_that_comes_while_calls_are_not_patched_gets_work(share):
+    script = """
+        come = pathlib.Path("../come")
+        net = track(Net(8, 4))
+        optimizer = torch.optim.SGD(net.parameters(), 0.01)
+        if HOST == "first":
+            vars(ENGINE.pool.settings).update(hosts=1)
+        while HOST == "bob" and not come.exists():
+            time.sleep(0.01)
+        for step in range(140):
+            if step == 80 and HOST == "first":
+                assert not hasattr(nn.Module.__call__, "__wrapped__")
+                come.touch()
+                while not ENGINE._arrivals:
+                    time.sleep(0.01)
+            net(torch.randn(2 if step < 80 else 12, 8)).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    """
+    share(script).is_pythons(part=0.1, says="has passed the check")
+
+
 def test_a_late_joiner_gets_what_has_changed_during_a_nap(share):
     script = """
         come = pathlib.Path("../come")

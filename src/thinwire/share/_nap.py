@@ -3,7 +3,7 @@
 Even a router that sleeps costs each step some tenths of a millisecond, since it looks for joiners
 and counts the loop's windows. In a *nap* it only notes each step's loss and time.
 
-torch stays patched meanwhile. Undoing and redoing that would have `torch.compile` compile anew.
+In passes of milliseconds, even the patch of modules' calls costs 2 %, so it is then taken off.
 """
 
 from __future__ import annotations
@@ -30,6 +30,9 @@ _FIRST = 100
 
 _TINY_PASS = 0.01
 """Seconds of a pass below which all naps are of the longest, since looks would cost a hundredth."""
+
+_UNWATCHED_AFTER = 50
+"""The number of such passes after which calls aren't watched. A far longer one ends that."""
 
 _BEFORE_RETRY = 8
 """The passes between a nap and the end of the scheduler's rest, which begins by watching some."""
@@ -61,6 +64,7 @@ class Nap:
         needs_steps: Whether the router must hear of optimizers' steps. Most of a nap doesn't.
         models: The ids of the models that the router knows. A new one's call ends a nap.
         scaled: The GradScaler and the loss that it has last scaled, until the backward pass.
+        watch_calls: That of the `Watcher`.
     """
 
     def __init__(self, pool: Pool, gaps: Gaps, arrivals: Sized):
@@ -68,6 +72,9 @@ class Nap:
         self.needs_steps = True
         self.models: Container[int] = ()
         self.scaled: tuple[Any, torch.Tensor] | None = None
+        self.watch_calls: Callable[[bool], None] = lambda _: None
+        self._num_tiny = 0
+        self._passed_at = 0.0
         self._pool = pool
         self._clock = pool.clock
         self._gaps = gaps
@@ -135,6 +142,14 @@ class Nap:
         self.is_on = False
         self.needs_steps = True
         self._rest_ends = 0.0
+        self.expect_change()
+
+    def expect_change(self) -> None:
+        """Watch the calls again, since another model may be about to train."""
+        if self._num_tiny == _UNWATCHED_AFTER:
+            self.watch_calls(True)
+            self._pool.scheduler.num_evaluations += 1  # one may have been missed
+        self._num_tiny = 0
 
     # In a nap.
 
@@ -168,6 +183,13 @@ class Nap:
             value = copy_of(loss)
         result = run()
         now = _time.now()
+        seconds = now - self._passed_at
+        self._passed_at = now
+        if seconds > _SHORT_PASS:
+            self.expect_change()
+        elif self._num_tiny < _UNWATCHED_AFTER:
+            self._num_tiny += seconds < _TINY_PASS
+            self.watch_calls(self._num_tiny < _UNWATCHED_AFTER)
         if now >= self._status_at:
             self._status_at = now + _STATUS_EVERY
             self._pool.end_pass({}, value, None)

@@ -305,6 +305,7 @@ class Router:
     def on_new_optimizer(self, plain: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
         """Wraps `Optimizer.__init__`."""
         plain(*args, **kwargs)
+        self._nap.expect_change()
         self._tell_all(Event.NEW_OPTIMIZER, args[0])
 
     def before_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
