@@ -3,9 +3,11 @@
     python _own_cost_short.py STEPS
 
 A machine's speed drifts by more than thinwire costs. So after every few steps, the script times
-some arithmetic that thinwire doesn't see, as the unit for those steps. The last line is JSON.
+the same step without modules and optimizer, which thinwire doesn't see, as the unit for those
+steps. Mere products would drift by another factor than a step does. The last line is JSON.
 """
 
+import inspect
 import json
 import sys
 import time
@@ -14,22 +16,28 @@ import torch
 from torch import nn
 
 WIDTH = 128
-STRETCH = 50
+STRETCH = 5
 UNTIMED = 200
 """The steps in which a joiner starts, is checked and has its first tries."""
 
 
-def unit(x, layers):
-    for _ in range(STRETCH):
-        y = x
-        for weight, bias in layers:
-            y = torch.addmm(bias, y, weight.T).relu()
+unwatched_grad = inspect.unwrap(torch.autograd.grad)
+
+
+def unit(x, labels, weights, momenta):
+    for weight, bias in zip(weights[::2], weights[1::2], strict=True):
+        x = nn.functional.linear(x, weight, bias).relu()
+    gradients = unwatched_grad(nn.functional.cross_entropy(x, labels), weights)
+    with torch.no_grad():
+        for weight, momentum, gradient in zip(weights, momenta, gradients, strict=True):
+            weight.add_(momentum.mul_(0.9).add_(gradient), alpha=-0.01)
 
 
 if __name__ == "__main__":
     torch.manual_seed(0)
     model = nn.Sequential(*(x for _ in range(6) for x in (nn.Linear(WIDTH, WIDTH), nn.ReLU())))
-    copies = [(x.weight.detach().clone(), x.bias.detach().clone()) for x in model[::2]]
+    copies = [x.detach().clone().requires_grad_() for x in model.parameters()]
+    momenta = list(map(torch.zeros_like, copies))
     optimizer = torch.optim.SGD(model.parameters(), 0.01, momentum=0.9)
     criterion = nn.CrossEntropyLoss()
     x = torch.randn(32, WIDTH)
@@ -50,7 +58,7 @@ if __name__ == "__main__":
         for _ in range(STRETCH):
             step()
         middle = time.perf_counter()
-        unit(x, copies)
+        unit(x, labels, copies, momenta)
         in_steps += middle - began
         in_units += time.perf_counter() - middle
     print(json.dumps({"steps": in_steps, "units": in_units}))
