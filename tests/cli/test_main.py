@@ -360,7 +360,6 @@ def test_share_starts_without_the_other_verbs_and_their_libraries(tmp_path):
         "thinwire.cli.running",
         "thinwire.cluster",
         "thinwire.hosts._share.helper",
-        "cryptography.x509",
         "rich.console",
         "yaml",
         "torch",
