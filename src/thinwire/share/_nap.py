@@ -155,11 +155,7 @@ class Nap:
 
     def takes_call(self, module: nn.Module) -> bool:
         """Whether an outermost call is to be a plain one. The router must see an evaluation."""
-        if id(module) not in self.models:
-            table = vars(module)
-            # A loss or a transform, which has no weights and no adapter.
-            return not (table["_parameters"] or table["_modules"] or "forward" in table)
-        if not (module.training and torch.is_grad_enabled()):
+        if not (id(module) in self.models and module.training and torch.is_grad_enabled()):
             return False
         self._gaps.close()
         return True

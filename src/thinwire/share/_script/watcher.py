@@ -58,7 +58,7 @@ class Watcher:
 
     A training call is an outermost call, with gradients on, of a module that has trained
     parameters. Only the first thread that trains is watched, and nothing inside the two functions.
-    `on_other_call` gets the outermost calls that don't train.
+    `on_other_call` gets the other outermost calls, except those of a lone module without weights.
 
     A library may test a kernel by a backward pass while it loads, as Unsloth does. So the first few
     passes before any optimizer exists don't count, unless the script runs one through a module.
@@ -145,6 +145,10 @@ class Watcher:
 
     def _call(self, plain: Callable[..., Any], args: Any, kwargs: dict[str, Any]) -> Any:
         module = args[0]
+        table = vars(module)
+        # A loss or a transform has no weights and no adapter, and may be called for each sample.
+        if not (table["_parameters"] or table["_modules"] or "forward" in table):
+            return plain(*args, **kwargs)
         shortcut = self._shortcut
         if shortcut and shortcut.is_on and shortcut.takes_call(module):
             return plain(*args, **kwargs)
