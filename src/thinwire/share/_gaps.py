@@ -43,7 +43,7 @@ class Gaps:
         self._opened: float | None = None
         self._device: torch.device | None = None
         self._on_gpu: Moment | None = None
-        self._queued: deque[tuple[Moment, Moment]] = deque()
+        self._queued: deque[tuple[Moment, Moment, bool]] = deque()
 
     def open(self, device: torch.device | None) -> None:
         """A pass on this device has ended. Without a device, the gap counts only as a pause."""
@@ -61,15 +61,17 @@ class Gaps:
         self._opened = None
         now = _time.now()
         seconds = now - opened
-        if seconds > _SHORTEST_PAUSE and seconds > _PAUSE_IN_STEPS * self._mean_step(now):
+        is_pause = seconds > _SHORTEST_PAUSE and seconds > _PAUSE_IN_STEPS * self._mean_step(now)
+        if is_pause:
             self.pauses += seconds
-            self.on_pause()
-        elif self._on_gpu and self._device:
-            # The host's time would include its wait for the pass before, as in `loss.item()`.
-            self._queued.append((self._on_gpu, Moment(self._device, 0.0)))
+        if self._on_gpu and self._device:
+            # The host's time includes its wait for the passes before, as in `loss.item()`.
+            self._queued.append((self._on_gpu, Moment(self._device, 0.0), is_pause))
             self._time_reached_gaps()
-        elif self._device:
+        elif self._device and not is_pause:
             self._between_steps += seconds
+        if is_pause:
+            self.on_pause()
 
     @contextlib.contextmanager
     def suspended(self) -> Iterator[None]:
@@ -127,5 +129,9 @@ class Gaps:
 
     def _time_reached_gaps(self) -> None:
         while self._queued and self._queued[0][1].is_reached:
-            start, end = self._queued.popleft()
-            self._between_steps += end.since(start)[1]
+            start, end, is_pause = self._queued.popleft()
+            on_host, on_gpu = end.since(start)
+            if not is_pause:
+                self._between_steps += on_gpu
+            elif on_gpu:  # which is 0 if the device has no events
+                self.pauses = max(0.0, self.pauses + on_gpu - on_host)
