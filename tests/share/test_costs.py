@@ -224,3 +224,59 @@ def test_a_trainers_step_of_448_tensors_adds_few_waits_and_kernels_on_the_first_
     assert result.part() >= 0.2, result.output
     assert 0 < waits <= 20
     assert 100 < kernels <= 500
+
+
+EVALUATING = """
+from thinwire.share._pool.checks import Check
+Check.begin = lambda *x, plain=Check.begin, **y: spend({seconds}) or plain(*x, **y)
+net = Net(8, 4).to(device)
+optimizer = torch.optim.SGD(track(net).parameters(), 0.01)
+for step, x in enumerate(torch.randn({steps}, 24, 8).to(device), 1):
+    optimizer.zero_grad()
+    net(x).square().mean().backward()
+    optimizer.step()
+    if step % 5 == 0:
+        with torch.no_grad():
+            net(x[:2]).sum().item()
+"""
+
+
+def test_costly_checks_after_frequent_evaluations_end_the_sharing(share):
+    result = share(EVALUATING.format(seconds=0.8, steps=400))
+    result.is_pythons(part=0.002, says="Evaluating less often would help")
+    assert 1 / result.gain <= 1.05
+
+
+def test_the_wait_for_queued_steps_is_no_part_of_an_evaluations_pause(share):
+    result = share(EVALUATING.format(seconds=0.8, steps=90))  # before a nap, which has no events
+    assert result.figures["unshared"]["pauses"] < 1.5  # the last pause is by the host's time
+
+
+def test_cheap_checks_after_frequent_evaluations_do_not(share):
+    result = share(EVALUATING.format(seconds=0.02, steps=400))
+    assert "Evaluating less often" not in result.output
+    assert result.gain > 1.4
+
+
+def test_no_batch_is_offloaded_if_the_measured_exchange_outweighs_the_joiners_speed(share):
+    script = """
+        from thinwire.share._pool.replicas import Replicas
+        Replicas.send = lambda *x, plain=Replicas.send: spend(0.15) or plain(*x)
+        SLOWNESS = 0.7
+        train(Net(8, 4), 100)
+    """
+    result = share(script)
+    result.is_pythons(part=0.002)
+    assert "computes each batch" not in result.output
+
+
+def test_a_transform_of_each_sample_is_not_searched_for_weights(share):
+    script = """
+        from thinwire.share._script import watcher
+        watcher.weights_of = lambda x, f=watcher.weights_of: print("read", type(x).__name__) or f(x)
+        nn.Identity()(torch.ones(1))
+        train(Net(8, 4), 2)
+    """
+    output = share(script).output
+    assert "read Net" in output
+    assert "read Identity" not in output

@@ -94,14 +94,14 @@ class Offloading:
         return beats_rows
 
     def _is_faster_than(self, rows: Workload) -> bool:
-        """Until whole calls have a plan, the checks of split calls tell the joiners' speeds."""
+        """Until whole calls have a plan, split calls tell the joiners' speeds and the costs."""
         if rows.planned_pace is None:
             return False
         alone = rows.speeds.pace
         slowness = min(map(rows.speeds.slowness, rows.replicas.offer()), default=1.0)
         if slowness >= 1 - MIN_OFFLOAD_GAIN:
             return False
-        pace = self._whole.planned_pace or slowness * alone
+        pace = self._whole.planned_pace or slowness * alone + rows.exchange_pace
         return pace < (1 - MIN_GAIN) * (
             alone if rows.pool.scheduler.is_slower else rows.planned_pace
         )

@@ -6,6 +6,7 @@ standing, and a way its plans and obstacles.
 
 from __future__ import annotations
 
+import itertools
 import math
 import statistics
 from collections import Counter, deque
@@ -16,6 +17,7 @@ from enum import Enum
 from thinwire._base.lazy_classes import dataclass
 from thinwire.share._checking.schedule import Schedule
 from thinwire.share._dealing.clock import SAMPLES, Clock
+from thinwire.share._dealing.dealer import MIN_GAIN
 from thinwire.share._transport.peer import Peer
 
 _RESTS = (1, 5, 13, 29, 61, 125, 253, 509, 1021)
@@ -44,6 +46,9 @@ _STEADY = 1.15
 
 _JUDGED = 6
 """The number of shared steps that are compared with the first host's own."""
+
+_LOSING_STRETCHES = 3
+"""If the run loses time from one evaluation to the next so often in a row, a workload rests."""
 
 _SHORTEST_PAUSE = 4
 _LONGEST_PAUSE = 1024
@@ -109,6 +114,15 @@ class Rest:
 _NO_REST = Rest(StepState.OBSERVED, 0)
 
 
+@dataclass(frozen=True)
+class _Balance:
+    """The seconds that the run had saved, less its checks, at the check after an evaluation."""
+
+    step: int
+    num_evaluations: int
+    saved: float
+
+
 @dataclass(eq=False)
 class Agenda:
     """What the scheduler remembers of one workload. The workload holds it, so both end together.
@@ -122,6 +136,8 @@ class Agenda:
         num_cancelled: The number of checks whose calls got no backward pass.
         num_postponed: The calls that pass before the next check may begin.
         has_too_many_checks: Whether a joiner has had to wait, since checks were too frequent.
+        balances: Those after the last few evaluations.
+        evaluates_too_often: Whether it has rested for the cost of the checks after evaluations.
     """
 
     checks: Schedule = field(default_factory=Schedule)
@@ -133,6 +149,8 @@ class Agenda:
     num_cancelled: int = 0
     num_postponed: int = 0
     has_too_many_checks: bool = False
+    balances: deque[_Balance] = field(default_factory=lambda: deque(maxlen=_LOSING_STRETCHES + 1))
+    evaluates_too_often: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -226,6 +244,10 @@ class Scheduler:
         """Whether the present pass is `CHECKED`, may be `SHARED`, or why it is neither."""
         state = StepState.NO_FREE_JOINER
         if readiness.has_untested:
+            if steps_lost := self._note_balance(agenda, readiness.has_newcomer):
+                agenda.evaluates_too_often = True
+                self.rest(agenda, StepState.NO_SPEED_UP, steps_lost)
+                return StepState.NO_SPEED_UP
             state = self._state_of_check(agenda, readiness.has_newcomer)
         if state is not StepState.CHECKED and readiness.has_passed:
             return StepState.SHARED  # which is noted once a way has a plan that saves time
@@ -288,6 +310,7 @@ class Scheduler:
         if steps_lost:
             length = max(length, self._rest_after_failure(steps_lost))
         agenda.num_rests += 1
+        agenda.balances.clear()
         agenda.rest = Rest(state, self._clock.passes + length, list(self._joiners.values()))
         self.note(state)
 
@@ -380,6 +403,27 @@ class Scheduler:
         self._timed_pace = self._timed_pace or pace
         has_drifted = not self._timed_pace / _STEADY <= pace <= self._timed_pace * _STEADY
         return num_rounds >= (_REFRESH if has_drifted else _LONGEST_UNTIMED)
+
+    def _note_balance(self, agenda: Agenda, has_newcomer: bool) -> float:
+        """Before a check, the steps lost since the last few evaluations, or 0 if any stretch paid.
+
+        Each evaluation calls for a check, whose cost `_judge` doesn't see in the shared steps.
+        """
+        balances = agenda.balances
+        saved = self._clock.saved
+        if self._is_fixed or has_newcomer or saved is None:
+            balances.clear()
+            return 0.0
+        if balances and balances[-1].num_evaluations == self.num_evaluations:
+            return 0.0
+        balances.append(_Balance(self._clock.passes, self.num_evaluations, saved))
+        num_losing = sum(
+            earlier.saved - later.saved > MIN_GAIN * (later.step - earlier.step) * self._own_step
+            for earlier, later in itertools.pairwise(balances)
+        )
+        if num_losing < _LOSING_STRETCHES:
+            return 0.0
+        return (balances[0].saved - saved) / self._own_step
 
     def _state_of_check(self, agenda: Agenda, has_newcomer: bool) -> StepState:
         if agenda.num_postponed:

@@ -81,6 +81,7 @@ class Workload:
         num_divided: The number of passes that were sent out.
         num_discarded: The number of gradients that the script is known to have thrown away.
         planned_pace: The last plan's seconds for each unit of work. None before the first plan.
+        exchange_pace: The last measured `Speeds.cost` for each unit of work. A rest keeps it.
         obstacle: Why its passes can only go whole to a faster joiner. The user is told if none is.
     """
 
@@ -95,6 +96,7 @@ class Workload:
         self.checks = Checks(replicas, self.speeds, self._agenda)
         self.planning = Planning(replicas, self.speeds)
         self.planned_pace: float | None = None
+        self.exchange_pace = 0.0
         self.obstacle: UndividableError | None = None
         self.num_divided = 0
         self.num_discarded = 0
@@ -218,6 +220,7 @@ class Workload:
     def pays(self, speeds: Sequence[Speed], works: Sequence[float], whole: float) -> bool:
         """Whether to divide the work `whole` like this. If not, say why, and rest for a while."""
         seconds = duration(speeds, works) + self.speeds.cost
+        self.exchange_pace = self.speeds.cost / whole or self.exchange_pace
         self._is_offloaded = not works[0]
         is_alone = self._is_offloaded and sum(map(bool, works)) == 1
         return self.is_worth(seconds, speeds, whole, is_alone) and any(works[1:])
@@ -375,6 +378,12 @@ class Workload:
             self.pool.say_once(
                 f"{self.replicas.name} or the joiners change so often that checks would take too "
                 f"long. Joiners wait for up to {EVERY} steps"
+            )
+        if self._agenda.evaluates_too_often:
+            self.pool.say_once(
+                f"the check of {self.replicas.name} after each evaluation takes longer than "
+                "sharing saves, so it trains alone and tries again now and then. Evaluating less "
+                "often would help"
             )
         return decision, untested if decision is StepState.CHECKED else passed
 
