@@ -153,3 +153,14 @@ def test_failures_of_any_workload_lengthen_the_rests_until_sharing_has_paid(sche
     for _ in range(30):
         scheduler.note_shared("kind", 1.0, 0.001)
     assert length_of_a_rest() == 4000
+
+
+@pytest.mark.parametrize(("later", "is_slower"), [(0.6, False), (1.2, True)])
+def test_a_doubt_that_is_settled_late_goes_by_the_latest_steps(scheduler, later, is_slower):
+    for _ in range(2):
+        scheduler.note_alone("kind", 1.0, 1.0, is_steady=True)
+    for seconds in [1.2] * 6 + [later] * 10:
+        scheduler.end_step()
+        scheduler.note_shared("kind", 1.0, seconds)
+    scheduler.note_alone("kind", 1.0, 1.0, is_steady=False)
+    assert scheduler.is_slower == is_slower

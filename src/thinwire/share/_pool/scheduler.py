@@ -356,9 +356,9 @@ class Scheduler:
             if clock.num_uncompared(kind) >= (_JUDGED if self._is_fixed else 1):
                 self.stay_alone(StepState.TIMED, missing * clock.num_kinds + 1)
             return
+        self._judged.append((kind, work, seconds))  # a doubt may be settled only many steps later
         if self._is_fixed or self._is_in_doubt:
             return
-        self._judged.append((kind, work, seconds))
         if self._is_timing_due():
             self._shared_in_a_row = 0
             self._timed_pace = None
