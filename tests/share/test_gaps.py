@@ -86,6 +86,11 @@ def test_the_outlook_counts_the_pauses_once_they_have_come(share, name):
     assert correction.endswith("at most 1.35× as fast")
 
 
+def test_the_calls_of_a_model_that_trains_in_eval_mode_lie_in_no_gap(share):
+    result = share(MODEL, "net.eval()", SCRIPTS["one call"].replace("PAUSE", "0"))
+    assert result.figures["unshared"]["between_steps"] == pytest.approx(59 * 0.18, abs=0.6)
+
+
 def test_short_pauses_get_no_line(share):
     assert "pauses" not in share(MODEL, SCRIPTS["one call"].replace("PAUSE", "0.5"), hosts=1).output
 

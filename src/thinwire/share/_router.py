@@ -74,6 +74,8 @@ class Router:
 
         self._pool = pool
         self._gaps = gaps
+        self._was_called_in_eval = False
+        self._trains_in_eval = False
         self._surroundings = Surroundings(
             pool=pool,
             reads=Reads(),
@@ -109,9 +111,10 @@ class Router:
         self, module: nn.Module, model: Callable[..., Any], args: Any, kwargs: dict[str, Any]
     ) -> Any:
         """Make a training call, and return its output. `model` calls the module plainly."""
-        if module.training:
+        self._was_called_in_eval = not module.training
+        if module.training or self._trains_in_eval:
             self._gaps.close()
-        else:
+        if not module.training:
             self._note_evaluation(module)
         ways = self._ways_of(module)
         self._leave_last(ways)
@@ -203,6 +206,7 @@ class Router:
         """Run a backward pass, whose arguments are given by name, and return its result."""
         pool = self._pool
         self._gaps.close()
+        self._trains_in_eval = self._was_called_in_eval  # as kohya's U-Net does
         roots = tensors_of([arguments.get("tensors"), arguments.get("outputs")])
         scaler, loss = self._nap.scaled or (None, roots[0] if roots else None)
         self._nap.scaled = None
