@@ -2,10 +2,11 @@
 
     python benchmarks/sharing/public_cases.py CLONES SCRIPTS --text book.txt --cifar cifar10.npz
 
-CLONES holds the repositories that docs/results/share_scripts.md names, and huggingface/evaluate,
-each in a folder of its name. This fills SCRIPTS/time and SCRIPTS/loss. It makes models, data and
-lengths small, by flags where a script has them, and else by the edits below. An edit that finds
-nothing to change is an error. Models come from the hub, and go to SCRIPTS/models.
+CLONES holds the repositories that docs/results/share_scripts.md names, karpathy/minGPT and
+huggingface/evaluate, each in a folder of its name. This fills SCRIPTS/time and SCRIPTS/loss. It
+makes models, data and lengths small, by flags where a script has them, and else by the edits below.
+An edit that finds nothing to change is an error. Models come from the hub, and go to
+SCRIPTS/models.
 
 It needs the packages of `make test`, and diffusers, evaluate, jsonargparse[signatures], keras,
 matplotlib and tiktoken. A case that is already there is kept.
