@@ -126,6 +126,16 @@ class Pc:
             self.process.wait()
 
 
+def with_word(processes: list[psutil.Process], word: str) -> list[psutil.Process]:
+    """Those whose command line has this word. Any of them may have ended since it was listed."""
+    found = []
+    for process in processes:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            if word in " ".join(process.cmdline()):
+                found.append(process)
+    return found
+
+
 def survivors(processes: list[psutil.Process]) -> list[psutil.Process]:
     """Those that still run after a generous while."""
     from thinwire._base.system.processes import is_running

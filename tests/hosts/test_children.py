@@ -9,7 +9,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from pcs import ENGINE, survivors
+from pcs import ENGINE, survivors, with_word
 
 from thinwire.errors import InputError
 from thinwire.hosts._share.command import outside_command, python_command, without_python
@@ -85,7 +85,7 @@ def test_a_guis_trainings_are_shared_in_turn_also_after_one_was_killed(pc, env):
     b.wait_for("waiting until")
     click(a, 1, "t.py one.txt never")
     a.wait_for("(?s)sharing the training of t.py one.txt never.*b brings one")
-    (child,) = [process for process in a.descendants() if "never" in process.cmdline()]
+    (child,) = with_word(a.descendants(), " never")
     child.kill()
     a.write({"fails.py": "train('a failure')\nraise ValueError"})
     click(a, 2, "fails.py")

@@ -7,6 +7,7 @@ import time
 from types import SimpleNamespace
 
 import pytest
+from pcs import with_word
 
 from thinwire.hosts._share import disk
 from thinwire.hosts._share.helper import CONNECTED
@@ -71,12 +72,11 @@ def test_answers_reach_a_local_joiner_also_after_a_restart_and_no_file(pc, tempo
     a.start(*words, answer="12\n34\nmade-up\ny\n", env=temporary)
     brings = re.escape("cpu:1 brings ['', '21', '43', 'pu-edam', 'eurT']")
     a.wait_for(brings)
-    for process in a.descendants():
-        if "helper" in " ".join(process.cmdline()):
-            assert "made-up" not in str([process.cmdline(), process.environ()])
-            for folder in (temporary["TMPDIR"], a.home, a.folder):
-                assert os.system(f"grep -rqs made-up {folder}")
-            process.kill()
+    helpers = with_word(a.descendants(), "helper")
+    assert "made-up" not in str([(x.cmdline(), x.environ()) for x in helpers])
+    for folder in (temporary["TMPDIR"], a.home, a.folder):
+        assert os.system(f"grep -rqs made-up {folder}")
+    helpers[0].kill()
     a.wait_for(f"(?s)Starting it again.*{brings}")
     a.write({"stop": ""})
     a.ends_with(0)

@@ -7,7 +7,7 @@ import psutil
 import pytest
 import torch
 import two_cards
-from pcs import survivors
+from pcs import survivors, with_word
 
 on_both_systems = pytest.mark.parametrize("system", ["Linux", "Windows"])
 
@@ -52,7 +52,7 @@ def test_no_process_is_left(system, ending, start, tmp_path):
     first = share(start, system, folder, "import time\nprint('asleep')\ntime.sleep(3600)")
     first.wait_for("asleep")
     until = time.monotonic() + 600
-    while not any("helper" in " ".join(x.cmdline()) for x in processes_in(folder)):
+    while not with_word(processes_in(folder), "helper"):
         assert time.monotonic() < until
         time.sleep(0.1)
     processes = processes_in(folder)
