@@ -269,6 +269,68 @@ def test_the_weights_are_those_of_python(share, name):
     assert "alone:" not in result.output
 
 
+TORCHSCRIPT = {
+    "a transform": """
+        scale = export(nn.Tanh())
+        train(Net(), lambda net, x, y: F.cross_entropy(net(scale(x)), y))
+    """,
+    "a teacher": """
+        teacher = export(nn.Linear(8, 4).requires_grad_(False))
+        train(Net(), lambda net, x, y: F.mse_loss(net(x), teacher(x)))
+    """,
+    "a frozen layer": """
+        train(nn.Sequential(export(nn.Linear(8, 8).requires_grad_(False)), Net()))
+    """,
+    "a trained layer": "train(nn.Sequential(export(nn.Linear(8, 8)), Net()))",
+    "the model": "train(export(nn.Sequential(nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 4))))",
+    "batch norm with alternating batches": """
+        net = track(export(nn.Sequential(nn.BatchNorm1d(8), nn.Linear(8, 4))))
+        optimizer = torch.optim.SGD(net.parameters(), 0.05)
+        for step in range(20):
+            for x in torch.randn(4, 8, 8):
+                net(x).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        record(*(x.sum() for x in net.buffers()))
+    """,
+    "an attribute that changes": """
+        def sharpen(net, step):
+            net.sharpness = 1.0 + step // 10
+        train(export(Net()), before=sharpen)
+    """,
+    "a dict that changes": """
+        class Scaled(Net):
+            def forward(self, x):
+                return self.scales["logits"] * self.head(self.hidden(x))
+        def rescale(net, step):
+            net.scales = {"logits": 1.0 + step // 10}
+        rescale(net := Scaled(), 0)
+        train(export(net), before=rescale)
+    """,
+    "a mode that changes": """
+        class Moody(Net):
+            def forward(self, x):
+                return self.head(self.hidden(x if self.training else -x))
+        train(export(Moody()), before=lambda net, step: net.train(step < 10))
+    """,
+}
+
+
+@pytest.mark.parametrize("name", TORCHSCRIPT)
+@pytest.mark.parametrize("export", ["script(x)", "trace(x, torch.eye(8))"])
+def test_torchscript_keeps_the_weights_of_python(share, name, export):
+    result = share(f"export = lambda x: torch.jit.{export}", TORCHSCRIPT[name])
+    result.is_pythons()
+    assert "alone:" not in result.output
+
+
+@pytest.mark.parametrize("export", ["script(net)", "trace(net, torch.eye(8))"])
+def test_batch_norm_in_torchscript_is_not_split(share, export):
+    net = "net = nn.Sequential(nn.BatchNorm1d(8), nn.Linear(8, 4))"
+    result = share(net, f"train(torch.jit.{export})")
+    result.is_pythons(part=0, says="Sequential trains on first alone")
+
+
 def test_the_compiler_may_be_imported_after_the_engine_has_begun(tmp_path):
     with contextlib.closing(Lab(is_warm=False)) as lab:
         result = lab.run(tmp_path, BASE, DIVIDED["torch.compile"])

@@ -281,6 +281,21 @@ def may_be_compiled(module: nn.Module) -> bool:
     return wrapper or in_place or isinstance(module, torch.jit.ScriptModule)
 
 
+def behind_trace(module: nn.Module) -> nn.Module | None:
+    """The scripted module that holds the weights of a traced one."""
+    return vars(module).get("_actual_script_module")
+
+
+def scripted_attributes(module: nn.Module) -> dict[str, Any]:
+    """A scripted module's mode and attributes, which lie in C++. Any other module has none."""
+    if not isinstance(module, torch.jit.RecursiveScriptModule):  # pyright: ignore[reportPrivateImportUsage]
+        return {}
+    listed = require("_C._jit_debug_module_iterators", "share a scripted module")(module._c)
+    tables = ("named_children", "named_parameters", "named_buffers")
+    registered = {key for table in tables for key, _ in listed[table]}
+    return {key: value for key, value in listed["named_attributes"] if key not in registered}
+
+
 def mark_stepped(optimizer: Optimizer) -> None:
     """Keep schedulers from warning that they are stepped before their optimizer."""
     vars(optimizer)["_opt_called"] = True

@@ -16,7 +16,7 @@ from typing import Any
 from torch import nn
 
 from thinwire._base.lazy_classes import dataclass
-from thinwire._base.torch_internals import HOOK_TABLES
+from thinwire._base.torch_internals import HOOK_TABLES, behind_trace, scripted_attributes
 from thinwire.share._script.snapshot import Places
 
 _OWN_TABLES = frozenset(vars(nn.Module())) - {"training"} | {"_flat_weights", "_flat_weight_refs"}
@@ -105,7 +105,10 @@ _layouts: weakref.WeakKeyDictionary[nn.Module, dict[str, _Layout]] = weakref.Wea
 def read_modules(
     root: nn.Module, prefix: str = "", visited: Set[nn.Module] = frozenset()
 ) -> Modules:
-    """The modules that `root.named_modules(visited, prefix)` gives. `visited` isn't changed."""
+    """The modules that `root.named_modules(visited, prefix)` gives, and those behind traced ones.
+
+    `visited` isn't changed.
+    """
     layouts = _layouts.setdefault(root, {})
     layout = layouts.get(prefix)
     known = layout.read() if layout else None
@@ -114,13 +117,16 @@ def read_modules(
         return known
     layouts.pop(prefix, None)
     named = dict(root.named_modules(set(visited), prefix))
+    for name, module in list(named.items()):
+        if (scripted := behind_trace(module)) is not None:
+            named[f"{name}.traced".lstrip(".")] = scripted
     tables = list(map(vars, named.values()))
     if _is_whole_tree(root, named.values()):
         layouts[prefix] = _Layout(named)
     items = [
         ((name, key), value)
-        for name, table in zip(named, tables, strict=True)
-        for key, value in table.items()
+        for name, module in named.items()
+        for key, value in (vars(module) | scripted_attributes(module)).items()
         if key not in _OWN_TABLES
     ]
     paths = [path for path, _ in items]

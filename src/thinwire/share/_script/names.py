@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import torch
 from torch import nn
 
 from thinwire.share._script.modules import unwrapped
@@ -18,6 +19,8 @@ def model_name(model: nn.Module) -> str:
     'Sequential'
     """
     model = unwrapped(model)
+    if isinstance(model, torch.jit.ScriptModule):
+        return str(model.original_name)
     children = dict(nn.Module.named_children(model))
     # Fabric holds a compiled model twice, with and without the compiler's wrapper.
     inner = {id(unwrapped(child)): child for child in children.values()}

@@ -20,7 +20,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from thinwire._base.torch_internals import BatchNorm
+from thinwire._base.torch_internals import BatchNorm, scripted_attributes
 from thinwire.share._script.adapters import with_adapters
 from thinwire.share._script.bulk import all_equal, shape_of
 from thinwire.share._script.marks import (
@@ -37,6 +37,9 @@ from thinwire.share._script.marks import (
 from thinwire.share._script.modules import Modules, read_modules, unwrapped
 from thinwire.share._script.reading import HOOKS, OUTSIDE, Reading
 from thinwire.share._script.trees import plain_data
+
+_BY_ATTRIBUTE = type | types.CellType | torch.jit.ScriptModule
+"""Holders that have no table to write to."""
 
 _USUAL_THRESHOLD = 10
 """Python's, for the oldest generation. Another one is the script's choice."""
@@ -126,20 +129,21 @@ class State(Reading):
             return
         if isinstance(holder, tuple):
             return
-        if isinstance(holder, list):
-            holder[key : key + 1] = [] if value is Absent else [value]
-            return
-        if isinstance(holder, nn.Module):
+        if isinstance(holder, nn.Module) and not isinstance(holder, _BY_ATTRIBUTE):
             tables = (vars(holder)["_parameters"], vars(holder)["_buffers"])
             holder = next((table for table in tables if key in table), vars(holder))
-        elif not isinstance(holder, dict | type | types.CellType):
+        elif not isinstance(holder, dict | list | _BY_ATTRIBUTE):
             holder = getattr(holder, "__dict__", {})
-        if isinstance(holder, type | types.CellType):
+        if isinstance(holder, list):
+            holder[key : key + 1] = [] if value is Absent else [value]
+        elif isinstance(holder, _BY_ATTRIBUTE):
             delattr(holder, key) if value is Absent else setattr(holder, key, value)
         elif value is Absent:
             holder.pop(key, None)
         else:
             holder[key] = value
+        if len(path) > 2 and path[1] in scripted_attributes(self._holder(path[:1])):
+            self.put(path[:-1], holder)  # TorchScript hands out copies of its containers
 
     def restore(self, paths: Iterable[Path] | None = None) -> list[Path]:
         """Undo the changes since this moment. Returns the large values that stay overwritten."""

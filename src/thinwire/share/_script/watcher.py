@@ -145,9 +145,10 @@ class Watcher:
 
     def _call(self, plain: Callable[..., Any], args: Any, kwargs: dict[str, Any]) -> Any:
         module = args[0]
-        table = vars(module)
+        own = vars(module)
         # A loss or a transform has no weights and no adapter, and may be called for each sample.
-        if not (table["_parameters"] or table["_modules"] or "forward" in table):
+        # A traced module keeps its tables elsewhere.
+        if not (own.get("_parameters", True) or own.get("_modules", True) or "forward" in own):
             return plain(*args, **kwargs)
         shortcut = self._shortcut
         if shortcut and shortcut.is_on and shortcut.takes_call(module):
