@@ -192,6 +192,19 @@ Spend.backward = staticmethod(lambda _, x: spend(0.02 * max(len(x), {floor})) or
     assert result.gain > gain
 
 
+def test_a_try_of_splitting_that_loses_goes_straight_back_to_alternating_batches(share):
+    """The loss shows only from step to step, so no plan foresees it."""
+    spend = """
+import os
+Net.forward = lambda n, x, y, plain=Net.forward: vars(os).update(rows=len(x)) or plain(n, x, y)
+"""
+    loop = ACCUMULATING.replace("ROWS", "12").replace("WINDOW", "2").replace("200", "300")
+    result = share(spend + loop + "    spend(0.4 * (vars(os).pop('rows', 12) < 12))")
+    result.is_pythons()
+    assert "trains alone" not in result.output
+    assert result.gain > 1.38
+
+
 @pytest.mark.parametrize("window", [1, 4])
 @pytest.mark.parametrize(("slowness", "rate"), [(50, CABLE), (1, 500)], ids=["PC", "link"])
 def test_a_joiner_that_is_useless_for_whole_calls_costs_next_to_nothing(

@@ -43,10 +43,15 @@ class Contest:
         if self._stage is _Stage.NOT_BEGUN and (have_whole_calls_failed or self._is_too_slow()):
             self._stage = _Stage.TRYING_ROWS
             self._began_at = passes
-        is_over = len(rows.paces) >= _JUDGED or passes > self._began_at + _LONGEST
+        scheduler = rows.pool.scheduler
+        # Split passes that seem slower than one PC's would pause whole calls too.
+        is_lost = scheduler.is_in_doubt and bool(rows.paces) and not have_whole_calls_failed
+        is_over = is_lost or len(rows.paces) >= _JUDGED or passes > self._began_at + _LONGEST
         if self._stage is _Stage.TRYING_ROWS and is_over:
             have_rows_won = _pace_of(rows) < _pace_of(self._whole)
             self._stage = _Stage.ROWS_WON if have_rows_won else _Stage.WHOLE_CALLS_WON
+            if is_lost and not have_rows_won:
+                scheduler.wake()
         return self._stage in (_Stage.TRYING_ROWS, _Stage.ROWS_WON)
 
     def _is_too_slow(self) -> bool:

@@ -186,6 +186,7 @@ class Scheduler:
     Attributes:
         counts: The number of steps in each state so far.
         is_slower: Whether shared steps have ever been slower than the first host's own.
+        is_in_doubt: Whether the last ones seemed so, and the first host is being timed again.
         num_evaluations: How often the script has evaluated. Each time calls for a check.
     """
 
@@ -200,7 +201,7 @@ class Scheduler:
         self._state: StepState | None = None
         self._sleeps_in: StepState | None = None
         self._judged: deque[tuple[Hashable, float, float]] = deque(maxlen=_JUDGED)
-        self._is_in_doubt = False
+        self.is_in_doubt = False
         self._shared_in_a_row = 0
         self._timed_pace: float | None = None
         self._pause = _SHORTEST_PAUSE
@@ -343,7 +344,7 @@ class Scheduler:
         if is_steady:
             self._shared_in_a_row = 0
             self._timed_pace = None
-        if self._is_in_doubt and not self._holds(self._rest):
+        if self.is_in_doubt and not self._holds(self._rest):
             self._judge()
 
     def note_shared(self, kind: Hashable, work: float, seconds: float) -> None:
@@ -357,7 +358,7 @@ class Scheduler:
                 self.stay_alone(StepState.TIMED, missing * clock.num_kinds + 1)
             return
         self._judged.append((kind, work, seconds))  # a doubt may be settled only many steps later
-        if self._is_fixed or self._is_in_doubt:
+        if self._is_fixed or self.is_in_doubt:
             return
         if self._is_timing_due():
             self._shared_in_a_row = 0
@@ -380,7 +381,7 @@ class Scheduler:
         self._rest = _NO_REST
         self._pause = _SHORTEST_PAUSE
         self._num_failed = 0
-        self._is_in_doubt = False
+        self.is_in_doubt = False
         self._judged.clear()
 
     def _holds(self, rest: Rest) -> bool:
@@ -445,8 +446,8 @@ class Scheduler:
         savings = [own - together for own, together in zip(alone, shared, strict=True)]
         # The worst step is left out, since one late joiner says nothing about the parts.
         is_losing = sum(savings) - min(savings) < 0
-        self._is_in_doubt = is_losing and not self._is_in_doubt
-        if self._is_in_doubt:  # the first host may have become slower since it was timed
+        self.is_in_doubt = is_losing and not self.is_in_doubt
+        if self.is_in_doubt:  # the first host may have become slower since it was timed
             clock.forget_old_samples()
             self.stay_alone(StepState.TIMED, (SAMPLES + 1) * clock.num_kinds)
         elif is_losing:
