@@ -200,6 +200,19 @@ def weights_that_swap_their_places_are_behind(card):
 
 
 @case()
+def checksums_that_are_launched_ahead_serve_only_inside_their_block(card):
+    pair = Pair(card, [64, 64], card.device, "cpu")
+    pair.send_weights(4)
+    pair.own[0].data += 1
+    with pair.weights.summing_ahead(pair.own), pair.stage("inside"):
+        assert pair.weights.is_behind(pair.own)
+    pair.own[0].data += 1
+    with pair.stage("outside"):
+        assert pair.weights.is_behind(pair.own)
+    assert pair.counts["inside"][1] < pair.counts["outside"][1]
+
+
+@case()
 def the_reference_leaves_a_card_that_fills_and_what_was_lent_stays(card):
     pair = Pair(card, ODD, card.device, "cpu")
     pair.step(4)

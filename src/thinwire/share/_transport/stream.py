@@ -11,6 +11,7 @@ were finite is seen only when their codes have reached main memory, so that cost
 from __future__ import annotations
 
 import cmath
+import contextlib
 import functools
 import itertools
 import operator
@@ -268,11 +269,25 @@ class WeightStream:
         self.version = 0
         self._sums: list[torch.Tensor] = []
         self._summing: Future[list[torch.Tensor]] | None = None
+        self._sums_ahead: list[torch.Tensor] = []
         self._versions: list[int] = []
         self.has_trend = False
         self._gap = 0
         self._sample: torch.Tensor | None = None
         self._strides: deque[float] = deque(maxlen=8)
+
+    @contextlib.contextmanager
+    def summing_ahead(self, params: Sequence[torch.Tensor]) -> Iterator[None]:
+        """Launch now what `is_behind` needs in this block, which may not write to the weights.
+
+        That is for a block that first waits for the GPU, which would then idle during the launches.
+        """
+        if not params[0].is_cpu and list(map(version, params)) == self._versions:
+            self._sums_ahead = checksums(self.reference.groups, params)
+        try:
+            yield
+        finally:
+            self._sums_ahead = []
 
     def is_behind(self, params: Sequence[torch.Tensor]) -> bool:
         """Whether the weights have changed since this was last asked. If so, `update` is next."""
@@ -280,9 +295,11 @@ class WeightStream:
         has_stepped = bool(self._versions) and versions != self._versions
         self._versions = versions
         before = self._last_sums()
-        # After a step, `update` takes the checksums of the vectors that it makes anyway.
-        self._sums = [] if has_stepped else checksums(self.reference.groups, params)
-        return has_stepped or do_differ(before, self._sums)
+        if has_stepped:  # `update` takes the checksums of the vectors that it makes anyway
+            self._sums = []
+            return True
+        self._sums = self._sums_ahead or checksums(self.reference.groups, params)
+        return do_differ(before, self._sums)
 
     def has_changed(self, params: Sequence[torch.Tensor]) -> bool:
         """Whether the weights have other values than when `is_behind` was last asked."""

@@ -196,22 +196,11 @@ class CallInTurn:
         """Have that joiner compute the forward pass, and take its outputs. Blocks."""
         profile = self._profile
         workload = self._workload
-        device = state.device
-        generators = Generators(device)
-        task = WholeCall(
-            inputs=dump(self._inputs, device),
-            autocast=autocast_type(device),
-            generators=generators,
-            seed=seed_for(torch.initial_seed(), "share", next(workload.pool.piece_numbers)),
-            effects=list(profile.effects),
-            withheld=profile.unwanted - profile.wanted,
-            counts=norms_of(state)[1].cpu(),
-            # The outputs may grow with a length's square.
-            room=int(4 * profile.size * max(1.0, self.work / profile.work) ** 2) + (1 << 20),
-        )
         is_other = profile.has_other_noise or workload.pool.has_other_device(deal.peer)
         has_noise = is_other and profile.plan.has_noise
-        remote = RemoteCall(workload, deal, self._model, state, task, self.work, has_noise)
+        with workload.replicas.stream.summing_ahead(state.params):
+            task = self._task_for_joiner(state)
+            remote = RemoteCall(workload, deal, self._model, state, task, self.work, has_noise)
         own = self._owed.own
         is_urgent = self.assignment is None or self.assignment.is_urgent
         returned, tensors = remote.result(lambda x: own.advance(x if is_urgent else None, state))
@@ -301,6 +290,22 @@ class CallInTurn:
         """After a backward pass. A check that hasn't been finished by now is cancelled."""
         if self._check:
             self._check.close()
+
+    def _task_for_joiner(self, state: State) -> WholeCall:
+        """Waits for the GPU, to copy the inputs."""
+        profile = self._profile
+        device = state.device
+        return WholeCall(
+            inputs=dump(self._inputs, device),
+            autocast=autocast_type(device),
+            generators=Generators(device),
+            seed=seed_for(torch.initial_seed(), "share", next(self._workload.pool.piece_numbers)),
+            effects=list(profile.effects),
+            withheld=profile.unwanted - profile.wanted,
+            counts=norms_of(state)[1].cpu(),
+            # The outputs may grow with a length's square.
+            room=int(4 * profile.size * max(1.0, self.work / profile.work) ** 2) + (1 << 20),
+        )
 
     def _note_checked(
         self, check: Check, state: State, output: Any, autocast: torch.dtype | None
