@@ -278,6 +278,11 @@ TORCHSCRIPT = {
         teacher = export(nn.Linear(8, 4).requires_grad_(False))
         train(Net(), lambda net, x, y: F.mse_loss(net(x), teacher(x)))
     """,
+    "a frozen graph, inside the model and before it": """
+        torch.manual_seed(0)  # its weights become constants, which don't travel
+        graph = torch.jit.freeze(export(nn.Linear(8, 8).eval()))
+        train(nn.Sequential(graph, Net()), lambda net, x, y: F.cross_entropy(net(graph(x)), y))
+    """,
     "a frozen layer": """
         train(nn.Sequential(export(nn.Linear(8, 8).requires_grad_(False)), Net()))
     """,

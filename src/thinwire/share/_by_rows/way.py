@@ -153,7 +153,8 @@ class ByRows:
         """Nothing is left to do once a backward pass has returned, so no event matters."""
 
     def _splitter_for(self, call: Call) -> RowSplitter:
-        modes = tuple(part.training for part in nn.Module.modules(call.module))
+        # A graph from `torch.jit.freeze` has no mode.
+        modes = tuple(getattr(part, "training", False) for part in nn.Module.modules(call.module))
         kind = outline(call.inputs), modes, autocast_type(call.device)
         if kind not in self._splitters:
             if len(self._splitters) >= _MAX_WORKLOADS:
