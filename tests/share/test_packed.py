@@ -1,12 +1,15 @@
 """Weights and gradients that lie in a few vectors give what separate tensors give."""
 
+import weakref
+
 import pytest
 import torch
 from torch import nn
 
 from thinwire.share._transport import buckets
 from thinwire.share._transport.messages import Bucket
-from thinwire.share._whole_calls.packed import Buffer, Packing
+from thinwire.share._whole_calls import packed
+from thinwire.share._whole_calls.packed import Buffer, Packing, WeightCopies
 from thinwire.share._whole_calls.remote import add_received
 
 CPU = torch.device("cpu")
@@ -68,3 +71,25 @@ def test_a_received_gradient_gets_memory_of_its_own_and_its_weights_strides(case
     for param, gradient in zip(params[:5], expected, strict=False):
         assert torch.equal(param.grad, gradient)
         assert param.grad.stride() == param.stride()
+
+
+@pytest.mark.parametrize("hold", [lambda x: x, lambda x: [x[0].detach()]], ids=["list", "graph"])
+def test_a_copy_of_the_weights_is_written_again_only_once_nobody_holds_it(hold):
+    params, _ = weights_and_span()
+    copies = WeightCopies()
+    held = hold(copies.of(params))
+    before = params[0].detach().clone()
+    params[0].data += 1
+    released = weakref.ref(copies.of(params)[0])
+    params[0].data += 1
+    latest = copies.of(params)
+    assert latest[0] is released()
+    assert all(map(torch.equal, latest, params))
+    assert torch.equal(held[0], before)
+
+
+def test_a_large_copy_of_the_weights_is_not_kept(monkeypatch):
+    monkeypatch.setattr(packed, "_MOST_KEPT", 100)
+    copies = WeightCopies()
+    released = weakref.ref(copies.of(weights_and_span()[0])[0])
+    assert released() is None

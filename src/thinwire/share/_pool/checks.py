@@ -124,8 +124,9 @@ class Check:
         self.adopt = adopt
         self._verdict_type = Verdict[type(subject.plan)]
         self._device = state.device
-        replicas.send(state, {}, self._precision)
-        self.rounded = {replica for replica in self.tested if not replicas.has_exact(replica)}
+        if not all(replica.is_exact_always for replica in self.tested):
+            replicas.send(state, {}, self._precision)  # the tasks need its rounding errors
+            self.rounded = {replica for replica in self.tested if not replicas.has_exact(replica)}
         errors_of_rounded = replicas.weight_errors(state) if self.rounded else []
         tasks = {}
         for replica in self.tested:

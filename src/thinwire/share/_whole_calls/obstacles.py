@@ -46,7 +46,7 @@ def obstacle_in_weights(params: Sequence[torch.Tensor]) -> UndividableError | No
     if any(map(gradient_hooks, params)) or any(map(accumulation_hooks, params)):
         return UndividableError("a hook reads each call's gradient")
     if not all(issubclass(cls, nn.Parameter) for cls in set(map(type, params))):
-        return UndividableError("its trained weights are tensors of a library's own class")
+        return UndividableError("its trained weights are of another class than nn.Parameter")
     if has_kept_gradients(params):
         return UndividableError(
             "the script keeps a reference to a gradient", "Reading `.grad` anew would help"

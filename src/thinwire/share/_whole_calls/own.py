@@ -86,6 +86,9 @@ class OwnBackward:
         self._watch = watch
         self._state = call.state.again()
         self._gradients: list[torch.Tensor | None] = [None] * len(self.params)
+        with torch.inference_mode(False):  # now, while a GPU still computes the forward pass
+            spread = [param for param in _spread(self.params) if param.requires_grad]
+            self._pauses = [get_gradient_edge(param).node for param in spread]
         self._has_failed = False
         self._until: Until | None = None
         self._go = threading.Semaphore(0)
@@ -123,6 +126,7 @@ class OwnBackward:
                 raise
         if self.is_done:
             self._outputs = []
+            self._pauses = []
             self._watch.stop()
 
     def pay(self) -> None:
@@ -165,8 +169,7 @@ class OwnBackward:
                     stack.enter_context(default)
                 if device.type not in ("cpu", "mps"):
                     torch.get_device_module(device).set_device(device)
-                nodes = [get_gradient_edge(x).node for x in _spread(self.params)]
-                for node in nodes:
+                for node in self._pauses:
                     stack.enter_context(node.register_prehook(self._pause))
                 stack.enter_context(torch.autograd.set_multithreading_enabled(False))
                 backward(self._outputs, self._grad_outputs)

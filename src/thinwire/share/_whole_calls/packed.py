@@ -13,6 +13,9 @@ from thinwire._base.torch_internals import storage_users
 from thinwire.share._script.trees import plain_data
 from thinwire.share._transport.buckets import GROUP, Span, note_packed, spans_of
 
+_MOST_KEPT = 1 << 26
+"""The bytes up to which a copy's memory is kept for the next. The optimizer might miss more."""
+
 
 class Packing:
     """Where each weight lies. Its copy has its strides, since a gradient gets those.
@@ -42,18 +45,18 @@ class Packing:
         self._addresses: list[int] = []
         self._pieces: list[list[torch.Tensor]] = []
 
-    def read(self) -> Iterator[torch.Tensor]:
-        """New vectors with the present weights, each made when it is asked for."""
+    def read(self, into: Sequence[torch.Tensor] = ()) -> Iterator[torch.Tensor]:
+        """The present weights in new vectors or in those, each written when it is asked for."""
         addresses = list(map(torch.Tensor.data_ptr, self._params))
         if addresses != self._addresses:
             self._pieces = [self._pieces_of(*pair) for pair in self._spans]
             self._addresses = addresses
-        for (indices, span), pieces in zip(self._spans, self._pieces, strict=True):
+        for (indices, span), pieces, out in itertools.zip_longest(self._spans, self._pieces, into):
             if pieces:
-                yield torch.cat(pieces)
+                yield torch.cat(pieces, out=out)
             else:
                 weights = list(map(self._in_memory_order, indices))
-                yield span.flatten(weights, weights[0].device)
+                yield span.flatten(weights, weights[0].device, out)
 
     def split(self, vectors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
         """Each weight, in the memory of such vectors."""
@@ -110,6 +113,33 @@ class Buffer:
         weights = Weights(self._views)
         self._lent = weakref.ref(weights)
         return weights
+
+
+class WeightCopies:
+    """Copies the weights for a call whose backward pass waits. The GPU idles until it has them."""
+
+    def __init__(self) -> None:
+        self.forget()
+
+    def of(self, params: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+        """Their present values, which stay for as long as the list or a graph holds them."""
+        places = [(id(param), param.data_ptr()) for param in params]
+        if self._packing is None or self._places != places:
+            self._places = places
+            self._packing = Packing(params)  # which takes 25 ms for 1,400 tensors
+            self._kept = None
+        if self._kept and self._kept.is_free:
+            list(self._packing.read(into=self._kept.vectors))
+            return self._kept.lend()
+        buffer = Buffer(self._packing, list(self._packing.read()))
+        self._kept = buffer if sum(x.nbytes for x in buffer.vectors) <= _MOST_KEPT else None
+        return buffer.lend()
+
+    def forget(self) -> None:
+        """Let go of the parameters' memory, which the script may be about to free."""
+        self._places: list[tuple[int, int]] = []
+        self._packing: Packing | None = None
+        self._kept: Buffer | None = None
 
 
 def _memory_order(tensor: torch.Tensor) -> list[int] | None:

@@ -47,7 +47,7 @@ from thinwire.share._whole_calls.handed import HandedCall, WeightValues, computi
 from thinwire.share._whole_calls.outputs import Forms, OutputPath, output_paths
 from thinwire.share._whole_calls.owed import OwedGradients
 from thinwire.share._whole_calls.own import OwnBackward, Thread
-from thinwire.share._whole_calls.packed import Packing
+from thinwire.share._whole_calls.packed import WeightCopies
 from thinwire.share._whole_calls.planner import Assignment
 from thinwire.share._whole_calls.remote import RemoteCall
 from thinwire.share._whole_calls.task import Returned, WholeCall
@@ -79,18 +79,7 @@ class CallProfile:
     reached: set[int] = field(default_factory=set)
     has_other_noise: bool = False
     withheld: Withheld = field(default_factory=Withheld)
-    _packing: tuple[list[tuple[int, int]], Packing] | None = None
-
-    def packing_of(self, params: Sequence[torch.Tensor]) -> Packing:
-        """One that serves until a parameter moves. Making it takes 25 ms for 1,400 tensors."""
-        places = [(id(param), param.data_ptr()) for param in params]
-        if self._packing is None or self._packing[0] != places:
-            self._packing = places, Packing(params)
-        return self._packing[1]
-
-    def drop_packing(self) -> None:
-        """It holds the parameters' memory, which the script may be about to free."""
-        self._packing = None
+    copies: WeightCopies = field(default_factory=WeightCopies)
 
     def adopt(self, plan: Plan) -> None:
         """Take a joiner's plan."""
@@ -227,8 +216,7 @@ class CallInTurn:
                 output = self._model(*self._inputs[0], **self._inputs[1])
             return output, tensors_of(output)
         params = state.params
-        packing = self._profile.packing_of(params) if waits and not predicted else None
-        copies = packing and packing.split(packing.read())
+        copies = self._profile.copies.of(params) if waits and not predicted else None
         # The script may use its inputs' memory again before the backward pass has run.
         sources = sources_of(self._inputs)
         inputs = detached(self._inputs) if waits or sources else self._inputs
@@ -268,12 +256,12 @@ class CallInTurn:
             with gradients.watching():
                 backward(self.outputs, grad_outputs)
         with checked.check.recording():
-            finished(state.device)
             profile = self._profile
             profile.wanted.update(checked.places[index] for index in grad_outputs)
             profile.reached = gradients.reached
             sketches = [gradients.sketch(), checked.sketch, sketch_inputs({})]
             epsilon = epsilon_of_model(state, checked.dtypes)
+            finished(state.device)  # only now, so that the sketch is launched during the pass
             checked.check.finish(Result(sketches, forward.seconds + watch.seconds, epsilon))
 
     def backward_later(

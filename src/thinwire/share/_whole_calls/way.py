@@ -465,7 +465,7 @@ class WholeCalls:
 
     def _leave(self) -> None:
         self._rounds.end()
-        self._profile.drop_packing()
+        self._profile.copies.forget()
         self._inputs.forget_last()
         self._writes.close()
         if self._owed:
