@@ -63,6 +63,13 @@ DIVIDED = {
                 weight.data -= 0.1 * weight.grad
                 weight.grad = None
     """,
+    "weights that are halved through .data between two calls": """
+        def loss_of(net, x, y):
+            F.cross_entropy(net(x), y).backward()
+            net.body.weight.data *= 2 if train.step % 2 else 0.5
+            return F.cross_entropy(net(x), y)
+        train(Net(64), loss_of)
+    """,
     "autograd.grad": """
         params = list(track(net := Net()).parameters())
         for step in range(20):

@@ -7,6 +7,8 @@ from collections.abc import Iterable
 
 import torch
 
+from thinwire._base.checksums import checksum_of
+
 _PIECE = 1 << 24
 """Bytes that are copied from a device at a time."""
 
@@ -33,6 +35,8 @@ def checksums(tensors: Iterable[torch.Tensor]) -> list[int]:
 
     >>> len(set(checksums([torch.ones(2), torch.ones(2), torch.ones(2).nextafter(torch.zeros(2))])))
     2
+    >>> len(set(checksums([torch.zeros(512), torch.ones(512), torch.ones(512) / 2])))
+    3
     """
     sums = [(tuple(x.shape), _sum_of_bits(x.data)) for x in tensors]
     return [hash((shape, int(total))) for shape, total in sums]
@@ -41,8 +45,5 @@ def checksums(tensors: Iterable[torch.Tensor]) -> list[int]:
 def _sum_of_bits(x: torch.Tensor) -> torch.Tensor | int:
     if type(x) is not torch.Tensor or x.is_meta or x.is_quantized:
         return 0
-    if x.itemsize >= 4:
-        return x.contiguous().view(-1).view(torch.int32).sum(dtype=torch.int32)
-    # Squared, because narrow values change by so few bits that plain sums would often be equal.
-    pieces = x.reshape(-1).view(torch.int16 if x.itemsize == 2 else torch.int8).split(_PIECE // 4)
-    return sum(piece.int().square().sum(dtype=torch.int32) for piece in pieces)
+    word = {1: torch.int8, 2: torch.int16}.get(x.itemsize, torch.int32)
+    return checksum_of(x.contiguous().view(-1).view(word))

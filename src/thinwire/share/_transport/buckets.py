@@ -13,8 +13,11 @@ import weakref
 from collections.abc import Sequence
 from typing import Any
 
+import numpy as np
 import torch
+import xxhash
 
+from thinwire._base.checksums import checksum_of
 from thinwire._base.lazy_classes import dataclass
 from thinwire._base.torch_internals import storage_id
 from thinwire.share._script.bulk import all_equal, are_usual, dtype_of, shape_of
@@ -113,14 +116,13 @@ class Span:
         """
         # On a CPU, a copy of large tensors would cost more than a call for each.
         if device.type == "cpu" and sum(self.sizes) > _SMALL_TENSOR * len(self.sizes):
-            # All views first, since each sum drives torch's own code out of the cache.
-            words = [_as_words(plain_data(x)) for x in tensors if x is not None]
-            return [x.sum(dtype=torch.int32) for x in words]
+            hashed = xxhash.xxh3_64()
+            # All views first, since each reading drives torch's own code out of the cache.
+            for array in [_as_array(x) for x in tensors if x is not None]:
+                hashed.update(array.ravel().data)
+            return [torch.tensor(hashed.intdigest() >> 1, device="cpu")]
         vector = self.flatten(tensors, device) if vector is None else vector
-        blocks = vector.view(torch.int32).view(len(vector) // codec.BLOCK, 16 * vector.itemsize)
-        # With a factor for each place, two tensors that swap their values change the sum.
-        factors = torch.arange(1, 2 * len(blocks) + 1, 2, dtype=torch.int32, device=device)
-        return [blocks.sum(1, dtype=torch.int32).mul_(factors).sum(dtype=torch.int32)]
+        return [checksum_of(vector.view(torch.int32))]
 
 
 _packed: weakref.WeakValueDictionary[int, torch.Tensor] = weakref.WeakValueDictionary()
@@ -188,11 +190,9 @@ def do_differ(before: Sequence[torch.Tensor], after: Sequence[torch.Tensor]) -> 
     return numbers[: len(before)] != numbers[len(before) :]
 
 
-def _as_words(tensor: torch.Tensor) -> torch.Tensor:
-    word = torch.int32 if tensor.element_size() > 2 else torch.int16
-    if tensor.element_size() != word.itemsize:
-        tensor = as_bytes(tensor)
-    return tensor.view(word)
+def _as_array(tensor: torch.Tensor) -> np.ndarray:
+    data = plain_data(tensor)
+    return (data if data.dtype == torch.float32 else as_bytes(data)).numpy(force=True)
 
 
 @dataclass(frozen=True)
