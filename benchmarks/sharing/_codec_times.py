@@ -43,7 +43,7 @@ def codec_times(values: int, bits: int, steps: int = 5) -> dict[str, list[float]
                 copy.follow(*packet, params[0].device)
         with stage("the joiner encodes its gradient"):
             parcels = [gradients.encode(i, params, 1.0, bits) for i in range(len(copy.groups))]
-            answer = {packet[0].index: packet for x in parcels for packet in x.result().packets()}
+            answer = {packet[0].index: packet for x in parcels for packet in x.packets()}
             gradients.commit()
         with stage("the first host adds it"):
             _stream.verify_gradient(spans, answer)

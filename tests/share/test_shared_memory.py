@@ -122,25 +122,6 @@ def test_a_cpus_late_side_thread_changes_no_weight(share, way):
     assert " again" not in result.output
 
 
-def test_a_gradient_that_grows_while_the_side_thread_copies_it_arrives_whole(share):
-    script = """
-        from torch.utils.checkpoint import checkpoint
-
-        class Twice(nn.Sequential):
-            def forward(self, x):
-                x = self[0](x)
-                for layer in [*self, *self]:
-                    x = checkpoint(layer, x, use_reentrant=True) + x
-                return x / 8
-
-        def net():
-            return track(Twice(*(nn.Linear(96, 96) for _ in range(3))))
-
-        train()
-    """
-    share(SIDE_THREAD, script).is_pythons(part=0.2)
-
-
 def test_the_side_thread_serves_a_model_with_batch_norm(share):
     script = """
         def net():
@@ -240,7 +221,7 @@ def test_a_remote_joiner_gets_its_own_precision_and_rounds_nothing_for_a_local_o
             return plain(bucket, *args)
 
         def encode(*args, plain=stream.GradientStream.encode, **named):
-            print("sent", args[4], flush=True)
+            print("sent", named["bits"], flush=True)
             return plain(*args, **named)
 
         stream.Reference.follow = note

@@ -13,7 +13,6 @@ from torch import nn
 from thinwire.share._checking.sketch import Sketch
 from thinwire.share._errors import MalformedError, NotFiniteError
 from thinwire.share._memory import side_thread
-from thinwire.share._script.bulk import gradients_of
 from thinwire.share._script.random import Generators
 from thinwire.share._trainer.task import StepRecords
 from thinwire.share._transport import codec as _codec
@@ -103,11 +102,9 @@ def test_rounded_gradients_add_up_across_changes_of_scale_and_an_overflow(params
         scale = 2.0 ** (step % 5)
         params[0].grad, params[3].grad = 1e6 * gradient, torch.full_like(params[3], torch.inf)
         with pytest.raises(NotFiniteError):
-            [stream.encode(index, params, scale, 4).result().packets() for index in (0, 1)]
+            [stream.encode(index, params, scale, 4).packets() for index in (0, 1)]
         params[0].grad, params[3].grad = scale * gradient, None
-        packets = {
-            index: stream.encode(index, params, scale, 4).result().packets()[0] for index in (0, 1)
-        }
+        packets = {index: stream.encode(index, params, scale, 4).packets()[0] for index in (0, 1)}
         stream.commit()
         verify_gradient(reference.spans, packets)
         received = dict(gradients_in(reference.spans, packets, params, scale))
@@ -126,7 +123,7 @@ def sent_and_received(factors, bits, density=1.0):
     received = []
     for gradient in sent:
         params[0].grad = gradient
-        packets = {0: stream.encode(0, params, 1, bits).result().packets()[0]}
+        packets = {0: stream.encode(0, params, 1, bits).packets()[0]}
         stream.commit()
         received.append(dict(gradients_in(reference.spans, packets, params, 1))[0])
     return torch.stack(sent), torch.stack(received)
@@ -161,9 +158,7 @@ def test_a_single_value_is_never_sent_in_two_bits(params):
 
 def test_a_gradient_counts_only_if_it_is_whole_and_finite(params):
     reference = WeightStream(params).reference
-    packets = {
-        i: GradientStream(reference).encode(i, params, 1, 32).result().packets()[0] for i in (0, 1)
-    }
+    packets = {i: GradientStream(reference).encode(i, params, 1, 32).packets()[0] for i in (0, 1)}
     for wrong in ({0: packets[0]}, {0: packets[1], 1: packets[1]}):
         with pytest.raises(MalformedError):
             verify_gradient(reference.spans, wrong)
@@ -236,7 +231,6 @@ def test_a_write_shows_although_the_side_thread_sums_the_weights_after_it(monkey
     assert not stream.has_changed(params)
 
 
-@pytest.mark.parametrize("beside", [False, True])
 @pytest.mark.parametrize(
     ("early", "late"),
     [
@@ -250,22 +244,21 @@ def test_a_write_shows_although_the_side_thread_sums_the_weights_after_it(monkey
     ],
 )
 @pytest.mark.filterwarnings("ignore:Using backward")
-def test_a_gradient_leaves_again_only_if_it_has_changed(early, late, beside):
+def test_a_gradient_leaves_again_only_if_it_has_changed(early, late):
     params = [nn.Parameter(torch.randn(256, 256)) for _ in range(2)]
     script = dict(params=params, param=params[0], torch=torch)
     params[0].register_post_accumulate_grad_hook(lambda _: exec(early, script))
     sent = []
 
     def send(index):
-        sent.append((index, gradients_of(params)[index].clone()))
+        sent.append((index, params[index].grad.clone()))
 
-    with leaving(params, WeightStream(params).reference.spans, send, beside=beside):
+    with leaving(params, WeightStream(params).reference.spans, send):
         (params[0] * params[1]).sum().backward()
         assert len(sent) == 2
         exec(late, script)
     assert (len(sent) > 2) == bool(late)
     assert all(torch.equal(dict(sent)[index], params[index].grad) for index in range(2))
-    assert "grad" not in vars(nn.Parameter)
 
 
 def test_finished_gradients_are_posted_between_the_last_checksums(monkeypatch):

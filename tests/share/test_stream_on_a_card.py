@@ -83,7 +83,7 @@ class Pair:
         parcels, packets = [], {}
 
         def encode(number):
-            parcels.append(self.gradients.encode(number, self.copies, scale, bits).result())
+            parcels.append(self.gradients.encode(number, self.copies, scale, bits))
 
         def post(blocks):
             while parcels and blocks:  # the worst case: the host is far ahead of its card

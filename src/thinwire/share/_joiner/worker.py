@@ -236,30 +236,36 @@ class Worker:
         if len(self._gradients) > _MAX_KINDS:
             del self._gradients[next(iter(self._gradients))]
         exchange = self.exchange
-        beside = self._uses_side_thread
-        parcels: deque[Future[Parcel]] = deque()
+        parcels: deque[Parcel] = deque()
 
-        def encode(number: int) -> None:
+        def encode(*numbers: int) -> None:
             began = _time.now()
-            parcels.append(gradients.encode(number, self.params, scale, bits, beside))
+            one = functools.partial(gradients.encode, params=self.params, scale=scale, bits=bits)
+            parcels.extend(side_thread.map_together(one, numbers, self._uses_side_thread))
             if self.device.type == "cpu":  # a card goes on computing meanwhile
                 exchange.waited += _time.now() - began
 
         def post(blocks: bool) -> None:
-            while parcels and (blocks or (parcels[0].done() and parcels[0].result().has_arrived())):
-                for packet in parcels.popleft().result().packets():
+            while parcels and (blocks or parcels[0].has_arrived()):
+                for packet in parcels.popleft().packets():
                     if exchange.held is None:
                         exchange.send(*packet)
                     else:
                         exchange.held.append(packet)
 
         spans = [group.span for group in self._reference.groups]
-        self._post = post
-        try:
-            with leaving(self.params, spans, encode, post, beside):
-                yield
-        finally:
-            self._post = None
+        if self._uses_side_thread:
+            # What leaves early needs two checksums, which take a CPU longer than its copy does.
+            yield
+            encode(*range(len(spans)))
+            post(True)
+        else:
+            self._post = post
+            try:
+                with leaving(self.params, spans, encode, post):
+                    yield
+            finally:
+                self._post = None
         exchange.flush()
         gradients.commit()
 
@@ -327,7 +333,6 @@ class Worker:
     def _values(self, message: Work, exchange: Exchange) -> Iterator[Values]:
         reference = self._reference
         self._is_stale |= message.has_weights or message.predicted
-        after_copies: dict[int, Callable[[], list[torch.Tensor]]] = {}
         for number, group in enumerate(reference.groups if self._is_stale else []):
             began = _time.now()
             for _ in group.buckets if message.has_weights else []:
@@ -341,14 +346,9 @@ class Worker:
             same = vector if set(dtypes) == {vector.dtype} and not group.span.has_gaps else None
             values = values if same is not None else list(map(torch.Tensor.to, values, dtypes))
             sums = functools.partial(group.span.checksums, values, device, same)
-            if self._uses_side_thread:
-                after_copies[number] = sums  # the pass waits only for those
-            else:
-                self._given[number] = side_thread.start(sums, beside=False)
+            self._given[number] = side_thread.start(sums, self._uses_side_thread)
             exchange.waited += _time.now() - began
             yield group.span.members, values
-        for number, sums in after_copies.items():
-            self._given[number] = side_thread.start(sums, beside=True)
         self._is_stale = message.predicted
 
     @property

@@ -13,20 +13,13 @@ from typing import Any
 import torch
 from torch import nn
 
-from thinwire._base.torch_internals import tree_leaves, version, without_subclasses
+from thinwire._base.torch_internals import tree_leaves, without_subclasses
 from thinwire.share._memory import side_thread
-from thinwire.share._script.bulk import are_same, gradients_of
-from thinwire.share._script.reads import Reads
 from thinwire.share._script.trees import assign
 from thinwire.share._transport.buckets import Span, read_checksums
 
 Values = tuple[Sequence[int], Sequence[torch.Tensor]]
 """The indices of some parameters, and their values."""
-
-Members = Sequence[Sequence[torch.Tensor]]
-"""The parameters of each span."""
-
-Poll = Callable[[bool], None]
 
 _PROPERTIES = ("shape", "dtype", "device", "ndim", "requires_grad", "layout", "is_cuda", "grad")
 
@@ -110,74 +103,12 @@ def arriving(
             pass
 
 
-class _Checksums:
-    """Tells by their values which spans' gradients have changed since `note`."""
-
-    def __init__(self, members: Members, spans: Sequence[Span], poll: Poll):
-        self._members = members
-        self._spans = spans
-        self._poll = poll
-        self._noted: dict[int, list[torch.Tensor]] = {}
-
-    def note(self, index: int) -> None:
-        self._noted[index] = self._sums(index)
-
-    def changed(self) -> Iterator[int]:
-        noted = self._noted
-        now = {}
-        for index in noted:
-            now[index] = self._sums(index)
-            self._poll(False)  # a GPU is still in the pass, and the link must not idle
-        self._poll(True)
-        numbers = iter(read_checksums([x for index in noted for x in (*noted[index], *now[index])]))
-        for index in noted:
-            before = list(itertools.islice(numbers, len(noted[index])))
-            if before != list(itertools.islice(numbers, len(now[index]))):
-                yield index
-
-    def _sums(self, index: int) -> list[torch.Tensor]:
-        members = self._members[index]
-        return self._spans[index].checksums(gradients_of(members), members[0].device)
-
-
-class _Versions:
-    """As `_Checksums`, whose two readings would take a CPU longer than the gradient's copy does.
-
-    torch counts its own writes. It misses those through `.data` or NumPy, so all gradients count
-    as changed once the script has got at any `.grad`.
-    """
-
-    def __init__(self, members: Members, until: contextlib.ExitStack):
-        self._members = members
-        self._noted: dict[int, tuple[list[torch.Tensor], list[int]]] = {}
-        self._was_read = False
-        reads = until.enter_context(contextlib.closing(Reads()))
-        reads.watch(self, set(map(id, itertools.chain(*members))))
-
-    def on_read(self, is_clearing: bool) -> None:
-        self._was_read = True
-
-    def note(self, index: int) -> None:
-        self._noted[index] = self._marks(index)
-
-    def changed(self) -> Iterator[int]:
-        for index, (gradients, versions) in self._noted.items():
-            now, versions_now = self._marks(index)
-            if self._was_read or not are_same(gradients, now) or versions != versions_now:
-                yield index
-
-    def _marks(self, index: int) -> tuple[list[torch.Tensor], list[int]]:
-        gradients = [x for x in gradients_of(self._members[index]) if x is not None]
-        return gradients, list(map(version, gradients))
-
-
 @contextlib.contextmanager
 def leaving(
     params: Sequence[torch.Tensor],
     spans: Sequence[Span],
     send: Callable[[int], None],
-    poll: Poll = lambda _: None,
-    beside: bool = False,
+    poll: Callable[[bool], None] = lambda _: None,
 ) -> Iterator[None]:
     """Send each span as soon as the block's backward pass has reached all its parameters.
 
@@ -188,28 +119,39 @@ def leaving(
         spans: The sets of parameters that leave together.
         send: Starts to send the span of this number.
         poll: Sends what the device has coded. With True, it waits for all that was started.
-        beside: Whether `send` leaves its work to the side thread.
     """
-    members = [[params[member] for member in span.members] for span in spans]
-    missing = {index: set(span.members) for index, span in enumerate(spans)}
+    missing = [set(span.members) for span in spans]
+    sent: dict[int, list[torch.Tensor]] = {}
+
+    def fingerprint(index: int) -> list[torch.Tensor]:
+        members = [params[member] for member in spans[index].members]
+        return spans[index].checksums([param.grad for param in members], members[0].device)
 
     def reached(index: int, member: int) -> None:
-        if unreached := missing.get(index):
-            unreached.discard(member)
-            if not unreached:
-                del missing[index]
-                # First, so that it also shows a gradient which another stream had yet to write.
-                sent.note(index)
-                send(index)
+        missing[index].discard(member)
+        if not missing[index] and index not in sent:
+            # First, so that it also shows a gradient which another stream had yet to write.
+            sent[index] = fingerprint(index)
+            send(index)
         poll(False)
 
     with contextlib.ExitStack() as hooks:
-        sent = _Versions(members, hooks) if beside else _Checksums(members, spans, poll)
         for index, span in enumerate(spans if len(spans) > 1 else []):
             for member in span.members:
                 register = params[member].register_post_accumulate_grad_hook
                 hooks.enter_context(register(lambda _, i=index, m=member: reached(i, m)))
         yield
-    for index in itertools.chain(missing, sent.changed()):
-        send(index)
+    for index in range(len(spans)):
+        if index not in sent:
+            send(index)
+    now = {}
+    for index in sent:
+        now[index] = fingerprint(index)
+        poll(False)  # a GPU is still in the pass, and the link must not idle
+    poll(True)
+    numbers = iter(read_checksums([x for index in sent for x in (*sent[index], *now[index])]))
+    for index in sent:
+        before = list(itertools.islice(numbers, len(sent[index])))
+        if before != list(itertools.islice(numbers, len(now[index]))):
+            send(index)
     poll(True)

@@ -26,7 +26,6 @@ from thinwire._base.torch_internals import version
 from thinwire.share._errors import MalformedError, NotFiniteError
 from thinwire.share._memory import side_thread
 from thinwire.share._memory.copies import Download, is_shared, shared_empty, uploaded
-from thinwire.share._script.bulk import gradients_of
 from thinwire.share._script.trees import assign
 from thinwire.share._transport import codec
 from thinwire.share._transport.buckets import (
@@ -447,33 +446,13 @@ class GradientStream:
         self._norms: dict[int, HostCopy] = {}  # of this pass, by group
 
     def encode(
-        self,
-        number: int,
-        params: Sequence[torch.Tensor],
-        scale: float,
-        bits: int,
-        beside: bool = False,
-    ) -> Future[Parcel]:
-        """A group's gradients, divided by a GradScaler's factor. Nothing waits for the device.
-
-        With `beside`, the side thread codes the tensors that are in `.grad` now.
-        """
-        members = self._reference.groups[number].span.members
-        gradients = dict(zip(members, gradients_of([params[x] for x in members]), strict=True))
-        job = functools.partial(self._encode, number, params[members[0]], gradients, scale, bits)
-        return side_thread.start(job, beside)
-
-    def _encode(
-        self,
-        number: int,
-        first: torch.Tensor,
-        gradients: Mapping[int, torch.Tensor | None],
-        scale: float,
-        bits: int,
+        self, number: int, params: Sequence[torch.Tensor], scale: float, bits: int
     ) -> Parcel:
+        """A group's gradients, divided by a GradScaler's factor. Nothing waits for the device."""
         reference = self._reference
         group = reference.groups[number]
         span = group.span
+        first = params[span.members[0]]
         last_key = (self._side, number)
         next_key = (1 - self._side, number)
         # New memory would cost a CPU more time than the rounding does.
@@ -482,7 +461,7 @@ class GradientStream:
         if first.is_cpu and first.dtype == span.dtype and span.bits(bits) == 32:
             shared = shared_empty([sum(group.sizes)], span.dtype)
             spare = spare if shared is None else shared
-        vector = span.flatten(list(gradients.values()), first.device, spare)
+        vector = span.flatten([params[member].grad for member in span.members], first.device, spare)
         if scale != 1:
             vector = widened(vector).div_(scale)
         bits = span.bits(bits)
@@ -498,7 +477,7 @@ class GradientStream:
         heads = _heads(group, bits)
         for head in heads:
             members = reference.spans[head.index].members
-            head.unused = [place for place, x in enumerate(members) if gradients[x] is None]
+            head.unused = [place for place, x in enumerate(members) if params[x].grad is None]
         if bits == 32:
             self._residuals.pop(next_key)
             return Parcel(heads, group, [vector], total)
