@@ -192,7 +192,8 @@ def do_differ(before: Sequence[torch.Tensor], after: Sequence[torch.Tensor]) -> 
 
 def _as_array(tensor: torch.Tensor) -> np.ndarray:
     data = plain_data(tensor)
-    return (data if data.dtype == torch.float32 else as_bytes(data)).numpy(force=True)
+    is_plain = data.dtype == torch.float32 and data.is_contiguous()
+    return (data if is_plain else as_bytes(data)).numpy(force=True)
 
 
 @dataclass(frozen=True)
