@@ -207,6 +207,7 @@ def test_a_regular_write_that_torch_does_not_count_shows(write, shape, dtype):
     assert [stream.is_behind(params) for _ in range(2)] == [True, False]
     exec(write)
     assert stream.is_behind(params)
+    assert w.untyped_storage().resizable()
 
 
 def test_a_checksum_does_not_depend_on_the_order_in_memory():

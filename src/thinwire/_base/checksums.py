@@ -19,8 +19,10 @@ def checksum_of(words: torch.Tensor) -> torch.Tensor:
 
     >>> len({int(checksum_of(torch.full([512], x).view(torch.int32))) for x in (0.0, 1.0, -1.0)})
     3
+    >>> len({int(checksum_of(torch.full([2042], x).view(torch.int32))) for x in (1.0, -1.0)})
+    2
     """
-    num_lines = len(words) // _NUM_SUMS
+    num_lines = max(0, len(words) - 1) // _NUM_SUMS  # the last values always count by themselves
     end = num_lines * _NUM_SUMS
     wrapped = words[:end].view(num_lines, _NUM_SUMS).sum(0, dtype=words.dtype)
     terms = torch.cat([wrapped, words[end:]])

@@ -193,7 +193,8 @@ def do_differ(before: Sequence[torch.Tensor], after: Sequence[torch.Tensor]) -> 
 def _as_array(tensor: torch.Tensor) -> np.ndarray:
     data = plain_data(tensor)
     is_plain = data.dtype == torch.float32 and data.is_contiguous()
-    return (data if is_plain else as_bytes(data)).numpy(force=True)
+    # After `numpy()`, the script could no longer resize this memory.
+    return np.from_dlpack(data if is_plain else as_bytes(data))
 
 
 @dataclass(frozen=True)

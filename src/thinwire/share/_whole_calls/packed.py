@@ -14,7 +14,7 @@ from thinwire.share._script.trees import plain_data
 from thinwire.share._transport.buckets import GROUP, Span, note_packed, spans_of
 
 _MOST_KEPT = 1 << 26
-"""The bytes up to which a copy's memory is kept for the next. The optimizer might miss more."""
+"""The bytes up to which a copy's memory is kept. More could make the optimizer run out of it."""
 
 
 class Packing:
