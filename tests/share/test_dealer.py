@@ -8,6 +8,7 @@ from unittest import mock
 import pytest
 
 from thinwire.errors import InputError
+from thinwire.share._by_rows.strategy import RowSplitter
 from thinwire.share._dealing.clock import Clock
 from thinwire.share._dealing.dealer import (
     CutCost,
@@ -29,6 +30,14 @@ from thinwire.share._transport.messages import Weights
 def hosts(chance, count):
     others = [Speed(chance.uniform(0.3, 4), chance.choice([0, 2, 30])) for _ in range(count - 1)]
     return [Speed(1.0), *others]
+
+
+def test_a_small_gain_brings_earlier_shares_back_but_no_new_ones():
+    workload = mock.Mock(**{"pool.fixed": False, "replicas.least_rows": 1})
+    splitter = RowSplitter(workload, pause=None)
+    delays = [0, 1.3, 2, 0, 1.3]
+    own = [splitter.deal(32, 32, [Speed(1), Speed(1, delay)])[0] for delay in delays]
+    assert own == [16, 16, 17, 16, 17]
 
 
 def test_no_other_division_of_the_rows_ends_sooner():

@@ -49,6 +49,7 @@ class RowSplitter:
         self.draws = Draws()
         self._pause = pause
         self._counts: list[int] = []
+        self._used: set[tuple[int, ...]] = set()
         self._num_small = 0
         self._needed = 2
         self._withheld = Withheld()
@@ -96,15 +97,17 @@ class RowSplitter:
         return all(cut.count(inputs) < self._needed for cut in cuts)
 
     def deal(self, rows: int, work: float, speeds: list[Speed]) -> list[int]:
-        """Parts stay while they are nearly as good, since a new shape may need a new compile."""
+        """New shares must be clearly better, since a new shape may need a new compile."""
         counts = deal_rows(rows, work, speeds, self.workload.replicas.least_rows)
         before = self._counts
-        if sum(before) == rows and len(before) == len(counts) and not self.workload.pool.fixed:
+        is_alike = sum(before) == rows and len(before) == len(counts)
+        if is_alike and tuple(counts) not in self._used and not self.workload.pool.fixed:
             old, new = (duration(speeds, [n * work / rows for n in x]) for x in (before, counts))
             fits = all(n <= speed.max_rows for n, speed in zip(before, speeds, strict=True))
             if fits and new > (1 - MIN_GAIN) * old:
                 return before
         self._counts = counts
+        self._used.add(tuple(counts))
         return counts
 
     def defer(
