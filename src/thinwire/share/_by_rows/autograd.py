@@ -63,12 +63,14 @@ class Tally:
 
     Attributes:
         is_sent: Whether a part was sent out.
+        state: Weakly, the model's before a divided call. It lasts as long as the call's graph.
         kind: That pass's, see `PassKinds`. None if it wants no gradient of a weight.
         roots: The nodes by which that pass enters the first host's rows.
     """
 
     works: dict[str, float]
     is_sent: bool = False
+    state: Callable[[], State | None] = lambda: None
     keeps_graph: bool = True
     fills_grad: bool = False
     kind: int | None = 0
@@ -262,6 +264,7 @@ class DividedCall:
         growth = max(1.0, sum(self.tally.works.values()) / self._outputs.work)
         size = int(4 * sum(self._outputs.sizes) * growth**2)
         self.tally.is_sent = True
+        self.tally.state = weakref.ref(self._state)
         tasks = {part.replica: (part.task, size) for part in self._parts}
         requests = self._workload.send(self._state, tasks, self._plan.has_noise)
         for part in self._parts:

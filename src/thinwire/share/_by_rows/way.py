@@ -25,7 +25,6 @@ from thinwire.share._dealing.timeline import EndedPass
 from thinwire.share._errors import UndividableError
 from thinwire.share._pool.replicas import Replicas
 from thinwire.share._pool.workload import OnAlone, Workload
-from thinwire.share._script.adapters import weights_of
 from thinwire.share._script.devices import Moment, finished
 from thinwire.share._script.obstacles import refuse_unfit
 from thinwire.share._script.rows import cost_of
@@ -45,7 +44,6 @@ class _RowsRecord:
     """
 
     splitter: weakref.ref[RowSplitter]
-    module: weakref.ref[nn.Module]
     tally: Tally
     is_divided: bool
     start: Moment
@@ -186,7 +184,6 @@ class ByRows:
             recording.note_outputs(tensors, range(first_node, next_node_number()))
         record = _RowsRecord(
             splitter=weakref.ref(splitter),
-            module=weakref.ref(call.module),
             tally=tally,
             is_divided=divided is not None,
             start=start,
@@ -263,8 +260,8 @@ def _begin_kind(
     until_end: contextlib.ExitStack,
 ) -> int | None:
     """The pass's `Tally.kind`. The stack ends with the pass."""
-    module = record.module()
-    params = [] if module is None else list(weights_of(module))
+    state = record.tally.state()
+    params = [] if state is None else state.params
     if wanted and params and set(map(id, wanted)).isdisjoint(map(id, params)):
         return None
     until_end.callback(splitter.kinds.end, params)
