@@ -126,7 +126,9 @@ class StrictJudge:
 
     def mismatch(self, expected: Sequence[Sketch], terms: Sequence[Sequence[Sketch]]) -> str:
         """As `Judge.mismatch`. Raises an UndividableError if the pass can't be repeated."""
-        if not self._is_repeatable and self._differs(expected, terms):
+        if not self._is_repeatable:
+            if not self._differs(expected, terms):
+                return ""
             if self._varies(self._usual, self._num_repeats):
                 self._refuse_unless_kernels_vary()
             self._is_repeatable = True

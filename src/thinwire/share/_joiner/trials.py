@@ -173,7 +173,9 @@ class CutTrials(abc.ABC, Generic[Outcome, WayPlan]):
         self, cut: Cut, batch: Any, whole: Probe[Outcome], rows: Sequence[range]
     ) -> Trial[Outcome]:
         inputs = [cut.take(batch, part) for part in rows]
-        return Trial(cut, batch, whole, rows, inputs, [self.probe(part, cut) for part in inputs])
+        # A trace takes time, and is only of use beside that of the whole batch.
+        parts = [self.probe(part, cut if whole.trace else None) for part in inputs]
+        return Trial(cut, batch, whole, rows, inputs, parts)
 
 
 def fitting_rows(cut: Cut, batch: Any, max_rows: float) -> Any:
