@@ -122,6 +122,25 @@ def test_a_cpus_late_side_thread_changes_no_weight(share, way):
     assert " again" not in result.output
 
 
+def test_a_write_in_a_joiners_pass_shows_although_its_checksums_come_late(share):
+    script = """
+        class Net(nn.Sequential):
+            def forward(self, x):
+                if HOST == "bob" and self.step == 13:
+                    self[0].weight.data.mul_(0.5)
+                return super().forward(x)
+
+        model = track(Net(*(nn.Linear(96, 96) for _ in range(6))))
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        for step, x in enumerate(torch.randn(16, 8, 96)):
+            model.step = step
+            (model(x) - 1).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    """
+    share(SIDE_THREAD, script).is_pythons(part=0.2)
+
+
 def test_the_side_thread_serves_a_model_with_batch_norm(share):
     script = """
         def net():

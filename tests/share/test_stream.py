@@ -218,6 +218,19 @@ def test_a_checksum_does_not_depend_on_the_order_in_memory():
     assert not stream.has_changed(params)
 
 
+@pytest.mark.parametrize("count", [1 << 16, (1 << 16) + 1], ids=["packed", "padded"])
+def test_two_threads_see_a_write_to_any_bucket(monkeypatch, count):
+    monkeypatch.setattr(side_thread, "LEAST", 0)
+    params = [nn.Parameter(torch.full([count], float(value))) for value in range(6)]
+    stream = WeightStream(params, full=2 * count)
+    list(stream.update(params, 32, 1, hold=lambda _: None))
+    for param in params:
+        assert not stream.has_changed(params)
+        param.data[-1] += 1
+        assert stream.has_changed(params)
+        param.data[-1] -= 1
+
+
 def test_a_write_shows_although_the_side_thread_sums_the_weights_after_it(monkeypatch):
     monkeypatch.setattr(side_thread, "LEAST", 0)
     params = [nn.Parameter(torch.ones(300, 250))]

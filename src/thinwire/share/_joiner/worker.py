@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import operator
 from collections import deque
 from collections.abc import Callable, Container, Generator, Iterator
 from concurrent.futures import Future
@@ -13,7 +14,7 @@ import torch
 from torch import nn
 
 from thinwire._base.allocator import keep_freed_memory
-from thinwire._base.torch_internals import has_compiled, may_be_compiled
+from thinwire._base.torch_internals import has_compiled, may_be_compiled, without_subclasses
 from thinwire.share import _time
 from thinwire.share._checking.consumption import guarding_consumables
 from thinwire.share._checking.deterministic import guarding_arrays
@@ -197,8 +198,10 @@ class Worker:
         await_weights()
         began = _time.now()
         self._after = []
-        for group in self._reference.groups:
-            self._after += group.checksums(self.params)
+        of_group = operator.methodcaller("checksums", self.params)
+        groups = self._reference.groups
+        for sums in side_thread.map_together(of_group, groups, self._uses_side_thread):
+            self._after += sums
             if self._post:
                 self._post(False)
         state = self.state.again()
@@ -333,22 +336,29 @@ class Worker:
     def _values(self, message: Work, exchange: Exchange) -> Iterator[Values]:
         reference = self._reference
         self._is_stale |= message.has_weights or message.predicted
+        postponed: dict[int, Callable[[], list[torch.Tensor]]] = {}
         for number, group in enumerate(reference.groups if self._is_stale else []):
             began = _time.now()
             for _ in group.buckets if message.has_weights else []:
                 self._receive(exchange)
             device = group.device(self.params)
             vector = reference.read(number, device, message.predicted)
-            dtypes = [self.params[member].dtype for member in group.span.members]
+            with without_subclasses():  # each awaited weight would answer through Python
+                dtypes = [self.params[member].dtype for member in group.span.members]
             if len(set(dtypes)) == 1:  # one kernel instead of one for each tensor
                 vector = vector.to(dtypes[0])
             values = group.span.split(vector)
             same = vector if set(dtypes) == {vector.dtype} and not group.span.has_gaps else None
             values = values if same is not None else list(map(torch.Tensor.to, values, dtypes))
             sums = functools.partial(group.span.checksums, values, device, same)
-            self._given[number] = side_thread.start(sums, self._uses_side_thread)
+            if self._uses_side_thread:  # after all copies, for which the pass waits
+                postponed[number] = sums
+            else:
+                self._given[number] = side_thread.start(sums, beside=False)
             exchange.waited += _time.now() - began
             yield group.span.members, values
+        for number, sums in postponed.items():
+            self._given[number] = side_thread.start(sums, beside=True)
         self._is_stale = message.predicted
 
     @property

@@ -7,19 +7,20 @@ that is coded as one vector. Each host chooses its own groups, and they don't ch
 
 from __future__ import annotations
 
+import ctypes
 import functools
 import itertools
 import weakref
 from collections.abc import Sequence
 from typing import Any
 
-import numpy as np
 import torch
 import xxhash
 
 from thinwire._base.checksums import checksum_of
 from thinwire._base.lazy_classes import dataclass
 from thinwire._base.torch_internals import storage_id
+from thinwire.share._memory import side_thread
 from thinwire.share._script.bulk import all_equal, are_usual, dtype_of, shape_of
 from thinwire.share._script.trees import as_bytes, plain_data
 from thinwire.share._transport import codec
@@ -117,9 +118,11 @@ class Span:
         # On a CPU, a copy of large tensors would cost more than a call for each.
         if device.type == "cpu" and sum(self.sizes) > _SMALL_TENSOR * len(self.sizes):
             hashed = xxhash.xxh3_64()
+            is_joined = vector is not None and not self.has_gaps
+            parts = [vector] if is_joined else tensors
             # All views first, since each reading drives torch's own code out of the cache.
-            for array in [_as_array(x) for x in tensors if x is not None]:
-                hashed.update(array.ravel().data)
+            for memory in [_memory_of(x) for x in parts if x is not None]:
+                hashed.update(memory)
             return [torch.tensor(hashed.intdigest() >> 1, device="cpu")]
         vector = self.flatten(tensors, device) if vector is None else vector
         return [checksum_of(vector.view(torch.int32))]
@@ -190,11 +193,15 @@ def do_differ(before: Sequence[torch.Tensor], after: Sequence[torch.Tensor]) -> 
     return numbers[: len(before)] != numbers[len(before) :]
 
 
-def _as_array(tensor: torch.Tensor) -> np.ndarray:
+def _memory_of(tensor: torch.Tensor) -> Any:
+    """Its bytes in the usual order. `numpy()` would keep the script from resizing this memory."""
     data = plain_data(tensor)
-    is_plain = data.dtype == torch.float32 and data.is_contiguous()
-    # After `numpy()`, the script could no longer resize this memory.
-    return np.from_dlpack(data if is_plain else as_bytes(data))
+    if not (data.is_cpu and data.is_contiguous()) or data.is_conj() or data.is_neg():
+        data = as_bytes(data.cpu())
+    address = data.data_ptr()  # 0 if the script has freed the storage
+    memory: Any = (ctypes.c_char * (data.nbytes if address else 0)).from_address(address)
+    memory.owner = data
+    return memory
 
 
 @dataclass(frozen=True)
@@ -233,7 +240,10 @@ class Group:
 
 def checksums(groups: Sequence[Group], params: Sequence[torch.Tensor]) -> list[torch.Tensor]:
     """Those of all groups."""
-    return [checksum for group in groups for checksum in group.checksums(params)]
+    sums = side_thread.map_together(
+        lambda x: x.checksums(params), groups, side_thread.suits(params)
+    )
+    return list(itertools.chain.from_iterable(sums))
 
 
 def spans_of(
