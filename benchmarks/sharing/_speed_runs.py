@@ -39,11 +39,13 @@ class Job:
 
     @property
     def alone(self) -> Job:
-        """The run of `python` that this one is compared with. Sleeps set its time, so one does."""
+        """The run of `python` that this one is compared with."""
         script = self.scenario.script
         if isinstance(script, Llama):  # whose weights aren't compared
             script = replace(script, steps=STEPS_ALONE, timed=STEPS_ALONE)
-        return Job(Scenario(script, speeds=(1,)), "python")
+        # Real weights on a CPU make its time drift. Elsewhere sleeps set that, so one run does.
+        drifts = self.scenario.in_one_pc and not (isinstance(script, Llama) or script.on_gpu)
+        return Job(Scenario(script, speeds=(1,)), "python", self.repeat if drifts else 0)
 
     @property
     def settings(self) -> Row:

@@ -18,22 +18,22 @@ Cells = dict[str, str]
 _DISTANCE = "distance from `python`'s weights"
 
 
-def cells_of(scenario: Scenario, alone: Row, results: Sequence[Row]) -> Cells:
-    """The figures of one way in a scenario, from its repeated runs and that of `python`."""
+def cells_of(scenario: Scenario, alone: Sequence[Row], results: Sequence[Row]) -> Cells:
+    """The figures of one way in a scenario, from its repeated runs and those of `python`."""
     script = scenario.script
     # Among few steps, a full collection of garbage would count too much. It takes 0.3 s.
     middle = median if isinstance(script, Llama) and script.in_trainer else mean
-    before = [middle(alone["steps"])]
+    before = [middle(result["steps"]) for result in alone]
     after = [middle(result["steps"]) for result in results]
     shares = [1 - result["parts"][0] for result in results if result["parts"]]
-    distances = [_distance(result["change"], alone["change"]) for result in results]
+    distances = [_distance(result["change"], alone[0]["change"]) for result in results]
     return {
         "`python`'s step, s": seconds_cell(before),
         "step, s": seconds_cell(after),
         "speed-up": speed_up_cell(before, after),
         "limit": f"{script.limit(scenario.speeds):.2f}",
         "joiners computed": f"{100 * median(shares):.0f} %" if shares else "",
-        _DISTANCE: f"{max(distances):.0e}" if alone["change"] else "",
+        _DISTANCE: f"{max(distances):.0e}" if alone[0]["change"] else "",
         "notes": _notes(results),
     }
 
@@ -51,9 +51,9 @@ def overview(rows: Mapping[str, Cells]) -> str:
     return markdown(lines)
 
 
-def describe_costs(alone: Row, results: Sequence[Row]) -> str:
+def describe_costs(alone: Sequence[Row], results: Sequence[Row]) -> str:
     """What a divided step adds on the first host, beyond the Trainer's own work between passes."""
-    usual = list(map(median, zip(*alone["costs"], strict=True)))
+    usual = list(map(median, zip(*alone[0]["costs"], strict=True)))
     steps = (costs for result in results for costs in result["costs"])
     divided = (costs for costs in steps if costs[2] > usual[2])  # by their waits
     added = [map(operator.sub, costs, usual) for costs in divided]

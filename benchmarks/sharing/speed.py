@@ -108,7 +108,8 @@ class Benchmark:
         return {way: [replace(job, repeat=i) for i in repeats] for way, job in ways.items()}
 
     def _run(self, jobs: Iterable[Job], together: int) -> None:
-        needed = dict.fromkeys(each for job in jobs for each in (job.alone, job))
+        in_turn = sorted(jobs, key=lambda job: job.repeat)  # so that drift hits all ways alike
+        needed = dict.fromkeys(each for job in in_turn for each in (job.alone, job))
         waves = _waves(list(filter(self._is_missing, needed)), together)
         if waves and (reason := why_not()):
             sys.exit(reason)
@@ -123,17 +124,18 @@ class Benchmark:
         is_outdated = self._args.again and job.way == "share" and not job.python
         return is_outdated or self._store.find(job.settings) is None
 
-    def _results(self, repeats: Sequence[Job]) -> tuple[Row, list[Row]] | None:
-        """That of `python`, and those of the repeats. None if one of them has failed."""
-        jobs = [repeats[0].alone, *repeats]
+    def _results(self, repeats: Sequence[Job]) -> tuple[list[Row], list[Row]] | None:
+        """Those of `python`, and those of the repeats. None if one of them has failed."""
+        alone = dict.fromkeys(job.alone for job in repeats)
+        jobs = [*alone, *repeats]
         results = [result for job in jobs if (result := self._store.find(job.settings))]
         if len(results) < len(jobs):
             self.is_complete = False
             return None
         if self._args.verbose:
-            for result in results[1:]:
+            for result in results[len(alone) :]:
                 say(repeats[0], *result["lines"], result["first steps"], result["steps"], sep="\n")
-        return results[0], results[1:]
+        return results[: len(alone)], results[len(alone) :]
 
 
 def _waves(jobs: Sequence[Job], together: int) -> list[list[Job]]:
