@@ -264,8 +264,7 @@ class Replicas:
         settings = self.pool.settings
         # A Trainer's stale weights are rounded ones.
         has_exact = settings.keeps_local_exact and not (self.in_trainer and settings.delay)
-        count = sum(param.numel() for param in params)
-        self._full_bucket = large_bucket(count) if has_exact else None
+        self._full_bucket = large_bucket(params) if has_exact else None
         self._feed = Feed(params, self._full_bucket)
         self._exact_feed = Feed(params, self._full_bucket) if has_exact else None
         self.stream = (self._exact_feed or self._feed).stream

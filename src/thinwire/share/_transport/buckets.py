@@ -267,8 +267,11 @@ def spans_of(
     return spans
 
 
-def large_bucket(count: int) -> int:
-    """`full` for so many trained values in shared memory, where only a packet's Python costs."""
+def large_bucket(params: Sequence[torch.Tensor]) -> int:
+    """`full` for these trained weights in shared memory, where only a packet's Python costs."""
+    count = sum(param.numel() for param in params)
+    if side_thread.suits(params):  # two threads copy all buckets before the first one leaves
+        return min(count // 2, GROUP)
     return max(_BUCKET // 4, min(count // _LARGE_BUCKETS, GROUP // 4))
 
 
