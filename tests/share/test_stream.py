@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from thinwire.share._checking.sketch import Sketch
-from thinwire.share._errors import MalformedError, NotFiniteError
+from thinwire.share._errors import MalformedError, NotFiniteError, UndividableError
 from thinwire.share._memory import side_thread
 from thinwire.share._script.random import Generators
 from thinwire.share._trainer.task import StepRecords
@@ -208,6 +208,13 @@ def test_a_regular_write_that_torch_does_not_count_shows(write, shape, dtype):
     exec(write)
     assert stream.is_behind(params)
     assert w.untyped_storage().resizable()
+
+
+def test_a_weight_whose_memory_is_freed_has_no_checksum():
+    params = [nn.Parameter(torch.ones(300, 250))]
+    params[0].untyped_storage().resize_(0)
+    with pytest.raises(UndividableError, match="frees the memory"):
+        WeightStream(params).is_behind(params)
 
 
 def test_a_checksum_does_not_depend_on_the_order_in_memory():

@@ -262,8 +262,11 @@ def _begin_kind(
     """The pass's `Tally.kind`. The stack ends with the pass."""
     state = record.tally.state()
     params = [] if state is None else state.params
-    if wanted and params and set(map(id, wanted)).isdisjoint(map(id, params)):
-        return None
+    if wanted and state:
+        # The kind also serves the pass's other calls, in which other weights may be trained.
+        weights = [*params, *state.frozen.values()]
+        if set(map(id, wanted)).isdisjoint(map(id, weights)):
+            return None
     until_end.callback(splitter.kinds.end, params)
     return splitter.kinds.begin(params, splitter.workload.replicas.stream.version)
 

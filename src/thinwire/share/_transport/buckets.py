@@ -20,6 +20,7 @@ import xxhash
 from thinwire._base.checksums import checksum_of
 from thinwire._base.lazy_classes import dataclass
 from thinwire._base.torch_internals import storage_id
+from thinwire.share._errors import UndividableError
 from thinwire.share._memory import side_thread
 from thinwire.share._script.bulk import all_equal, are_usual, dtype_of, shape_of
 from thinwire.share._script.trees import as_bytes, plain_data
@@ -198,8 +199,9 @@ def _memory_of(tensor: torch.Tensor) -> Any:
     data = plain_data(tensor)
     if not (data.is_cpu and data.is_contiguous()) or data.is_conj() or data.is_neg():
         data = as_bytes(data.cpu())
-    address = data.data_ptr()  # 0 if the script has freed the storage
-    memory: Any = (ctypes.c_char * (data.nbytes if address else 0)).from_address(address)
+    if data.nbytes and not data.data_ptr():
+        raise UndividableError("the script frees the memory of a trained weight")
+    memory: Any = (ctypes.c_char * data.nbytes).from_address(data.data_ptr())
     memory.owner = data
     return memory
 
