@@ -210,8 +210,9 @@ def test_a_regular_write_that_torch_does_not_count_shows(write, shape, dtype):
     assert w.untyped_storage().resizable()
 
 
-def test_a_weight_whose_memory_is_freed_has_no_checksum():
-    params = [nn.Parameter(torch.ones(300, 250))]
+@pytest.mark.parametrize("part", [slice(None), slice(1, None), slice(None, None, 2)])
+def test_a_weight_whose_memory_is_freed_has_no_checksum(part):
+    params = [nn.Parameter(torch.ones(300, 250)[part])]
     params[0].untyped_storage().resize_(0)
     with pytest.raises(UndividableError, match="frees the memory"):
         WeightStream(params).is_behind(params)

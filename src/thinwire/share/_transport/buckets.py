@@ -197,10 +197,10 @@ def do_differ(before: Sequence[torch.Tensor], after: Sequence[torch.Tensor]) -> 
 def _memory_of(tensor: torch.Tensor) -> Any:
     """Its bytes in the usual order. `numpy()` would keep the script from resizing this memory."""
     data = plain_data(tensor)
+    if data.nbytes and not data.untyped_storage().data_ptr():
+        raise UndividableError("the script frees the memory of a trained weight")
     if not (data.is_cpu and data.is_contiguous()) or data.is_conj() or data.is_neg():
         data = as_bytes(data.cpu())
-    if data.nbytes and not data.data_ptr():
-        raise UndividableError("the script frees the memory of a trained weight")
     memory: Any = (ctypes.c_char * data.nbytes).from_address(data.data_ptr())
     memory.owner = data
     return memory
