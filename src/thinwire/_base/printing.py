@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire._base.observing import LastingStream
 
 if TYPE_CHECKING:  # `share` prints only lines, and starts sooner without rich

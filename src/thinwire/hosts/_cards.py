@@ -10,12 +10,12 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
 
 from thinwire._base.cores import threads_per_process
 from thinwire._base.importing import when_imported
-from thinwire._base.lazy_classes import dataclass
 from thinwire._base.patching import patch
 from thinwire._base.printing import say
 from thinwire._base.system.files import claim, state_folder

@@ -10,11 +10,10 @@ import sys
 import tempfile
 import threading
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire._base.patching import patch
 from thinwire._base.printing import say
 from thinwire._base.system.awake import staying_awake

@@ -9,10 +9,10 @@ import json
 import re
 import textwrap
 import warnings
+from dataclasses import dataclass
 from pathlib import Path
 
 from thinwire._base.files import read_text
-from thinwire._base.lazy_classes import dataclass
 from thinwire.errors import InputError
 
 SUFFIX = ".ipynb"

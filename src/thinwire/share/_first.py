@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Self
 from thinwire._base.collecting import long_lived
 from thinwire._base.folders import claim_folder
 from thinwire._base.importing import when_imported
-from thinwire._base.lazy_classes import build_dataclasses
 from thinwire._base.observing import one_line
 from thinwire._base.patching import patch
 from thinwire.errors import InputError
@@ -158,8 +157,6 @@ class FirstHost:
         from thinwire.share._router import Router
         from thinwire.share._script.watcher import Watcher
 
-        if self._settings.local_joiners or self._settings.num_awaited:
-            build_dataclasses()  # or that time would also count as waiting
         pool = Pool(self._settings, self._name, self._say, self._arrivals, self._begin_training)
         pool.failed = self._failed
         pool.journal.began = self._began

@@ -11,13 +11,12 @@ import dataclasses
 import functools
 from collections import deque
 from collections.abc import Callable, Iterator
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 from torch import nn
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire._base.patching import Patch, patch
 from thinwire.share import _time
 from thinwire.share._dealing.precision import Load, trains_adapters

@@ -8,13 +8,13 @@ import functools
 import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch import nn
 from torch.compiler import is_dynamo_compiling
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire._base.torch_internals import next_node_number, node_number
 from thinwire.share._calls.graph import Edge, MarkedCall, walk
 from thinwire.share._calls.replay import Replays

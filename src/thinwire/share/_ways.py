@@ -13,10 +13,10 @@ Where both exact ways serve, their times decide.
 from __future__ import annotations
 
 import weakref
+from dataclasses import dataclass
 
 import torch
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._by_rows.way import ByRows
 from thinwire.share._calls.way import Call, Event, Surroundings, Way
 from thinwire.share._contest import Contest, Offloading

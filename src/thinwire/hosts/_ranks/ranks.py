@@ -8,12 +8,12 @@ import locale
 import os
 import sys
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
 from thinwire._base.cores import num_cores
 from thinwire._base.files import write_whole
-from thinwire._base.lazy_classes import dataclass
 from thinwire._base.system.processes import ProcessTree, end_trees
 from thinwire._base.system.scratch import Scratch
 from thinwire._base.system.signals import describe_exit

@@ -14,12 +14,11 @@ import contextlib
 import functools
 import weakref
 from collections.abc import Callable, Iterator
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire._base.torch_internals import gradient_hooks, next_node_number, queue_callback
 from thinwire.share import _time
 from thinwire.share._by_rows.batch_norm import Tape, coupling, joint_norms, taped_norms, uses_behind

@@ -14,13 +14,13 @@ from __future__ import annotations
 import functools
 import itertools
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 import torch
 import torch.nn.functional as F
 
 from thinwire._base.flat import widened
-from thinwire._base.lazy_classes import dataclass
 from thinwire._base.patching import Patch
 from thinwire._base.torch_internals import has_compiled, may_be_compiled, node_number
 from thinwire.share._calls.norm_layers import routed_norms

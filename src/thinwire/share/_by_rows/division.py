@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Container, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 
 from thinwire._base.flat import widened
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._calls.task import GradOutputs, Inputs
 from thinwire.share._checking.terms import Plan
 from thinwire.share._script.marks import Path

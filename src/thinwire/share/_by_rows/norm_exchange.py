@@ -7,11 +7,10 @@ late, since the later layers have their gradients. A `StandIn` then gives the jo
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 
 import torch
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share import _time
 from thinwire.share._by_rows.batch_norm import END, Tape
 from thinwire.share._by_rows.stand_in import StandIn

@@ -9,12 +9,12 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch.autograd.function import BackwardCFunction
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire._base.torch_internals import gradient_hooks, gradient_types, node_number, view_base
 from thinwire.share._calls.graph import Edge
 from thinwire.share._calls.probe import input_name, sketch_outputs

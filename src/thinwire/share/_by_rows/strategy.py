@@ -6,11 +6,11 @@ import dataclasses
 import functools
 import itertools
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import torch
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire._base.printing import printable
 from thinwire.seeds import seed_for
 from thinwire.share._by_rows.autograd import DividedCall, Tally

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire._base.torch_internals import next_node_number
 from thinwire.share._by_rows.batch_norm import coupling, joint_norms
 from thinwire.share._calls.task import CallTask, GradOutputs, Inputs, backward, forward, sources_of

@@ -5,10 +5,10 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 import torch
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire._base.observing import one_line
 from thinwire.share._by_rows.division import CallPlan, Division, Merge, Rows, relative_error
 from thinwire.share._calls.check import CallSubject

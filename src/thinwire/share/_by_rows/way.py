@@ -6,13 +6,12 @@ import contextlib
 import functools
 import weakref
 from collections.abc import Hashable, Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
 from torch import nn
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire._base.torch_internals import next_node_number
 from thinwire.share import _time
 from thinwire.share._by_rows.autograd import Tally

@@ -5,9 +5,9 @@ from __future__ import annotations
 import abc
 import dataclasses
 from collections.abc import Callable, Container
+from dataclasses import dataclass
 from typing import Any, Generic, Self
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._calls.probe import CallPass, CallProbe, probe_at_random
 from thinwire.share._calls.task import CallTask, Inputs, forward
 from thinwire.share._checking.terms import WayPlan

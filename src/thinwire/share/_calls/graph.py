@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Iterator, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 from torch import nn
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire._base.torch_internals import gradient_hooks, node_number, view_base
 from thinwire.share._calls.task import Inputs, sources_of
 from thinwire.share._script.trees import tensors_of

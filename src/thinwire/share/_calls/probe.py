@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Container, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 import torch
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._calls.norm_layers import noting_layers
 from thinwire.share._calls.task import CallTask, backward, forward
 from thinwire.share._checking.deterministic import sketch_gradients

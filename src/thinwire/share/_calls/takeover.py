@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import torch
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._calls.task import CallTask, GradOutputs, Inputs, backward, forward, sources_of
 from thinwire.share._script.following import save_statistics
 from thinwire.share._script.gradients import gradients_aside, without_hooks

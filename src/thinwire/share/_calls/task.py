@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import torch
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._checking.probe import GradOutputs
 from thinwire.share._script.gradients import drop_guards
 from thinwire.share._script.random import Generators

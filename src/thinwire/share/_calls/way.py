@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import field
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, Protocol
 
 import torch
 from torch import nn
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._calls.graph import Edge, MarkedCall
 from thinwire.share._calls.replay import Replays
 from thinwire.share._calls.task import Inputs

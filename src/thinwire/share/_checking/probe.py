@@ -5,12 +5,11 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any, Generic, Protocol, TypeVar
 
 import torch
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._checking.deterministic import DeterministicMode, effects_undone, held_still
 from thinwire.share._checking.sketch import Sketch
 from thinwire.share._checking.terms import Result

@@ -12,13 +12,13 @@ import math
 import threading
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 import torch
 import torch.nn.functional as F
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._errors import UndividableError
 from thinwire.share._script.marks import Path, name_of
 

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._checking.sketch import Sketch
 from thinwire.share._script.rows import Cut, Weighting
 from thinwire.share._transport.messages import Done

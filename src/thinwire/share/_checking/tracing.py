@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import sys
 from collections.abc import Iterable
+from dataclasses import dataclass
 from types import FrameType, FunctionType
 from typing import Any
 
@@ -12,7 +13,6 @@ import torch
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire._base.torch_internals import view_base
 from thinwire.share._checking.signs import READERS, line_of
 from thinwire.share._script.rows import Cut

@@ -13,12 +13,12 @@ import itertools
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Literal
 
 import torch
 import torch.nn.functional as F
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._checking.tracing import Operation, Ref, Trace
 from thinwire.share._errors import UndividableError
 from thinwire.share._script.rows import Weighting

@@ -10,8 +10,8 @@ import math
 import statistics
 from collections import defaultdict, deque
 from collections.abc import Hashable, Iterator
+from dataclasses import dataclass
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share import _time
 
 SAMPLES = 2

@@ -6,8 +6,7 @@ import math
 import statistics
 from collections import deque
 from collections.abc import Sequence
-
-from thinwire._base.lazy_classes import dataclass
+from dataclasses import dataclass
 
 MIN_GAIN = 0.03
 """The part of a step that a plan must save to be preferred to a simpler one."""

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._script.marks import name_of
 from thinwire.share._script.state import State
 from thinwire.share._transport.codec import size_of

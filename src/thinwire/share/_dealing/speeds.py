@@ -5,10 +5,9 @@ from __future__ import annotations
 import statistics
 import weakref
 from collections import defaultdict, deque
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._dealing.dealer import Speed
 
 

@@ -11,11 +11,11 @@ import operator
 import statistics
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Sequence
+from dataclasses import dataclass
 from typing import Protocol
 
 import torch
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._dealing.clock import Clock
 from thinwire.share._script.devices import Moment
 

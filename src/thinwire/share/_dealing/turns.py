@@ -5,8 +5,8 @@ from __future__ import annotations
 import functools
 import itertools
 from collections.abc import Sequence
+from dataclasses import dataclass
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._dealing.dealer import MIN_GAIN
 
 _BEAM = 12

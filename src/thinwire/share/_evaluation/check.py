@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 import torch
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._errors import MalformedError
 from thinwire.share._evaluation.task import Output
 from thinwire.share._script.trees import as_bytes, leaves_of, tensors_of, with_tensors

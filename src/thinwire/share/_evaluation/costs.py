@@ -5,9 +5,9 @@ from __future__ import annotations
 import statistics
 from collections import deque
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._errors import UndividableError
 from thinwire.share._evaluation.timetable import Lane, count_batches
 from thinwire.units import format_size, format_time

@@ -16,12 +16,11 @@ import math
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire._base.patching import Patch, patch, substitute
 from thinwire.share import _time
 from thinwire.share._errors import UndividableError, describe_obstacle

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Container, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 import torch
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share import _time
 from thinwire.share._evaluation.effects import Unmarked, changed, count_writes
 from thinwire.share._joiner.exchange import Answer, EffectsError

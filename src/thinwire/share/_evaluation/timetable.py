@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Sequence
-
-from thinwire._base.lazy_classes import dataclass
+from dataclasses import dataclass
 
 _MARGIN = 1.0
 """The first host's batches by which a result should come early, since batches differ in length."""

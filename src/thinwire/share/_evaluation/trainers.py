@@ -5,13 +5,12 @@ from __future__ import annotations
 import weakref
 from collections import defaultdict
 from collections.abc import Callable
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 from torch.utils.data import DataLoader
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire._base.patching import Patch, patch, this_thread
 from thinwire.share._evaluation.loop import Experience, SharedLoop
 from thinwire.share._pool.replicas import Replicas

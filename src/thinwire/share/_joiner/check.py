@@ -11,11 +11,11 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import Any, Protocol
 
 import torch
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._checking.consumption import StrictJudge
 from thinwire.share._checking.deterministic import running_statistics, weights_as
 from thinwire.share._checking.noise import Judge, epsilon_of_model, moved_weights

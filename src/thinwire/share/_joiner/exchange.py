@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 
 import torch
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share import _time
 from thinwire.share._transport.messages import Message, NormUse, Sums
 from thinwire.share._transport.stream import Packet

@@ -13,7 +13,6 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn, Self
 
 from thinwire._base.importing import when_imported
-from thinwire._base.lazy_classes import build_dataclasses
 from thinwire._base.observing import one_line
 from thinwire._base.patching import patch
 from thinwire.share._joiner.place import Barrier, Place
@@ -59,7 +58,6 @@ class Joiner:
         self._built: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 
     def __enter__(self) -> Self:
-        build_dataclasses()
         self._bars.watch(self._hooks)
         when_imported("torch", self._watch)
         when_imported("transformers.trainer", self._watch_trainer)

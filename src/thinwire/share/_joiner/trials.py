@@ -5,9 +5,9 @@ from __future__ import annotations
 import abc
 import copy
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Generic, Protocol
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._checking.probe import GradOutputs, Outcome, Probe
 from thinwire.share._checking.sketch import Sketch
 from thinwire.share._checking.terms import Terms, WayPlan

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 
 import torch
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._transport.stream import WeightStream
 
 Buffers = list[bytes | memoryview]

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import TypeVar, cast
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire._base.printing import printable
 from thinwire.share import _time
 from thinwire.share._dealing.speeds import Speeds

@@ -10,7 +10,6 @@ from typing import Any
 
 import torch
 
-from thinwire._base.lazy_classes import build_dataclasses
 from thinwire.share import _time
 from thinwire.share._dealing.clock import Clock
 from thinwire.share._dealing.timeline import EndedPass, Timeline
@@ -130,8 +129,6 @@ class Pool:
                     ("queued", peer.name),
                 )
         while self._arrivals:
-            with self.clock.checking():  # a loss, and no part of a step
-                build_dataclasses()
             name, link = self._arrivals.popleft()
             if name in self.peers:
                 self._remove(self.peers[name])

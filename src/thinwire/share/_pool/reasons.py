@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import dataclass
 from enum import IntEnum
-
-from thinwire._base.lazy_classes import dataclass
 
 _MAX_TAKEN_BACK = 3
 """A model that is shared and alone by turns would otherwise get two lines each time."""

@@ -8,12 +8,12 @@ import math
 import operator
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import torch
 
 from thinwire._base.allocator import keep_freed_memory
-from thinwire._base.lazy_classes import dataclass
 from thinwire._base.printing import printable
 from thinwire.share import _time
 from thinwire.share._dealing.precision import (

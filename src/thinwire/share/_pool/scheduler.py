@@ -11,10 +11,9 @@ import math
 import statistics
 from collections import Counter, deque
 from collections.abc import Hashable, Iterable, Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from enum import Enum
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._checking.schedule import Schedule
 from thinwire.share._dealing.clock import SAMPLES, Clock
 from thinwire.share._dealing.dealer import MIN_GAIN

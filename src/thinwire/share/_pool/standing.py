@@ -8,9 +8,8 @@ model with its memory and its rests, and the `Standing` its part in one workload
 from __future__ import annotations
 
 import math
-from dataclasses import field
+from dataclasses import dataclass, field
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._checking.signs import GraphSizes
 
 

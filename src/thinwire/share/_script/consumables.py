@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import functools
 import types
+from dataclasses import dataclass
 from typing import Any
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._script.globals import is_of_script
 from thinwire.share._script.marks import MAX_ITEMS
 

@@ -6,7 +6,7 @@ import functools
 import operator
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
@@ -14,7 +14,6 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._errors import MalformedError, UndividableError
 from thinwire.share._script.consumables import Consumable, is_consumable
 from thinwire.share._script.marks import (

@@ -12,10 +12,9 @@ import functools
 import linecache
 import sys
 from collections.abc import Iterator, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._script.devices import is_out_of_memory
 from thinwire.share._script.globals import is_of_script
 

@@ -10,12 +10,12 @@ from __future__ import annotations
 import operator
 import weakref
 from collections.abc import Iterable, Iterator, Sequence, Set
+from dataclasses import dataclass
 from itertools import chain, compress, repeat
 from typing import Any
 
 from torch import nn
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire._base.torch_internals import HOOK_TABLES, behind_trace, scripted_attributes
 from thinwire.share._script.snapshot import Places
 

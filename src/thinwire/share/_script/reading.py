@@ -11,7 +11,7 @@ import types
 import weakref
 from collections import Counter, deque
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any
 
@@ -19,7 +19,6 @@ import numpy as np
 import torch
 from torch import nn
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire._base.torch_internals import BatchNorm
 from thinwire.share import _time
 from thinwire.share._script.adapters import with_adapters

@@ -12,13 +12,13 @@ from __future__ import annotations
 
 import functools
 import math
+from dataclasses import dataclass
 
 import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import nn
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._script.marks import SMALL
 from thinwire.share._script.trees import plain_data
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 import torch
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire._base.torch_internals import gradient_hooks
 from thinwire.share._checking.noise import epsilon_of_model
 from thinwire.share._checking.terms import Result

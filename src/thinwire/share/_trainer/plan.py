@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._checking.terms import Plan
 from thinwire.share._script.marks import Path
 from thinwire.share._script.rows import Weighting

@@ -7,11 +7,11 @@ import functools
 import math
 from collections import defaultdict
 from collections.abc import Callable, Container, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import torch
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire._base.printing import printable
 from thinwire._base.torch_internals import gradient_hooks
 from thinwire.seeds import seed_for

@@ -5,12 +5,11 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire._base.patching import patch
 from thinwire._base.torch_internals import next_node_number
 from thinwire.share._checking.signs import Pins, pinned

@@ -12,13 +12,13 @@ import functools
 import itertools
 import weakref
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import torch
 import xxhash
 
 from thinwire._base.checksums import checksum_of
-from thinwire._base.lazy_classes import dataclass
 from thinwire._base.torch_internals import storage_id
 from thinwire.share._errors import UndividableError
 from thinwire.share._memory import side_thread

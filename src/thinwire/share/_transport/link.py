@@ -15,9 +15,9 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, cast
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire._base.system.sockets import hang_up
 
 SILENCE = 90.0

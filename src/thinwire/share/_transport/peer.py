@@ -6,11 +6,10 @@ import itertools
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 
 import torch
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share import _time
 from thinwire.share._errors import MalformedError
 from thinwire.share._memory.copies import is_shared

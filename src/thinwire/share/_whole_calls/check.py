@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 import sys
+from dataclasses import dataclass
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._calls.check import CallSubject
 from thinwire.share._checking.probe import probe
 from thinwire.share._checking.terms import Plan, Terms

@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Container
+from dataclasses import dataclass
 
 import torch
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._errors import UndividableError
 from thinwire.share._pool.workload import Workload
 from thinwire.share._script.bulk import are_same

@@ -6,11 +6,11 @@ import contextlib
 import copy
 import math
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Protocol
 
 import torch
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share import _time
 from thinwire.share._script.bulk import gradients_of
 from thinwire.share._script.gradients import gradients_aside

@@ -6,8 +6,8 @@ import functools
 import statistics
 from collections import Counter, deque
 from collections.abc import Sequence
+from dataclasses import dataclass
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._dealing.dealer import Speed, is_worth_offloading
 from thinwire.share._dealing.precision import Precision
 from thinwire.share._dealing.turns import HORIZON, CallTimes, deal_cycle, deal_fixed, deal_window

@@ -5,11 +5,11 @@ from __future__ import annotations
 import functools
 import weakref
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import torch
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share import _time
 from thinwire.share._calls.task import GradOutputs
 from thinwire.share._errors import MalformedError, NotFiniteError, RepeatError

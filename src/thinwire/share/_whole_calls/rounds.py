@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 import torch
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._dealing.timeline import EndedPass
 from thinwire.share._pool.workload import Workload
 from thinwire.share._script.devices import Moment

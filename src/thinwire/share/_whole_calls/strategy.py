@@ -6,12 +6,11 @@ import dataclasses
 import functools
 import weakref
 from collections.abc import Callable, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire._base.torch_internals import copy_each, version
 from thinwire.seeds import seed_for
 from thinwire.share._calls.deferred import Deferred, Withheld

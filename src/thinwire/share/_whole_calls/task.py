@@ -12,12 +12,12 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Container, Sequence
+from dataclasses import dataclass
 from typing import Annotated, Any
 
 import msgspec
 import torch
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._calls.task import CallTask, GradOutputs, backward, forward
 from thinwire.share._errors import SurpriseError
 from thinwire.share._joiner.exchange import Answer, CancelledError

@@ -6,13 +6,12 @@ import contextlib
 import functools
 import weakref
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from thinwire._base.lazy_classes import dataclass
 from thinwire.share._calls.graph import INNER, RETURN_IT, MarkedCall
 from thinwire.share._calls.task import GradOutputs
 from thinwire.share._calls.way import BackwardPass, Call, Event, Forward, Surroundings
