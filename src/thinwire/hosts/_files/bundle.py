@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from thinwire._base.observing import tell
+from thinwire._base.secrets import holds_secret, is_secret_setting, suggests_secret, text_of
 from thinwire.errors import InputError
 from thinwire.hosts._files.companions import OPENED_UNSEEN, with_companions
 from thinwire.hosts._files.imports import Imports
@@ -25,7 +26,6 @@ from thinwire.hosts._files.listing import some
 from thinwire.hosts._files.mentions import named_in_code
 from thinwire.hosts._files.packages import packages_of
 from thinwire.hosts._files.remarks import may_read_more, remarks_on
-from thinwire.hosts._files.secrets import holds_secret, is_secret_setting, suggests_secret, text_of
 from thinwire.hosts._files.selection import MAX_FILES, Selection, is_data, is_text
 from thinwire.hosts._files.settings_files import is_settings, rewritten
 from thinwire.hosts._messages import File, Package

@@ -15,9 +15,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 
+from thinwire._base.secrets import has_key_name
 from thinwire.errors import InputError
 from thinwire.hosts._files.listing import some
-from thinwire.hosts._files.secrets import has_key_name
 from thinwire.hosts._files.selection import MAX_FILES, Selection, is_text
 from thinwire.hosts._messages import File
 

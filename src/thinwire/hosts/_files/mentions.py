@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from thinwire.hosts._files.secrets import text_of
+from thinwire._base.secrets import text_of
 from thinwire.hosts._files.selection import Selection, is_data
 
 _TABLES = (".csv", ".tsv", ".json", ".jsonl", ".txt", ".lst", ".list", ".ini", ".cfg")

@@ -9,8 +9,8 @@ import re
 import stat
 from pathlib import Path
 
+from thinwire._base.secrets import KEY_FOLDERS, is_key_file
 from thinwire.errors import InputError
-from thinwire.hosts._files.secrets import KEY_FOLDERS, is_key_file
 from thinwire.units import format_size
 
 MAX_FILES = 200_000

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
+from thinwire._base.secrets import holds_secret, is_secret_setting, suggests_secret
 from thinwire._base.system.shell import quote
-from thinwire.hosts._files.secrets import holds_secret, is_secret_setting, suggests_secret
 
 _HIDDEN = "..."
 
