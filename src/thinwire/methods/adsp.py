@@ -58,7 +58,8 @@ class ADSP(Served):
 
     Args:
         check: Γ in seconds (the paper: 60). 0 takes four times what the slowest worker needs for
-            four steps and a commit.
+            four steps and a commit. In a script, a worker's cycles then grow at most by doubling,
+            so that slow first steps don't make them long.
         commits: ΔC, commits per worker and check period; each search starts here (the paper: 1).
         rate: "search", or "fixed" at `commits`.
         floor: least seconds of computing between commits (the paper: 10).
@@ -132,9 +133,12 @@ class ADSP(Served):
         def due(cycle: Cycle) -> bool:
             return cycle.seconds + cycle.step_time / 2 >= seconds
 
-        for cycle in cycles(w, step, due):
+        # Seconds that the user has given don't depend on the first steps.
+        first_limit = math.inf if self.check else _STEPS
+        for cycle in cycles(w, step, due, first_limit, self.floor):
             began = w.comm.now()
-            numbers = {"loss": cycle.loss, "cycle": _STEPS * cycle.step_time + trip}
+            step_time = cycle.usual_step_time if math.isinf(w.plan.steps) else cycle.step_time
+            numbers = {"loss": cycle.loss, "cycle": _STEPS * step_time + trip}
             if isinstance(changes, Changes):
                 tensors = changes.pack(changes.change(), self.density)
                 numbers |= changes.numbers

@@ -11,6 +11,7 @@ from typing import ClassVar, Literal, NamedTuple
 
 from thinwire.compress.topk import check_density
 from thinwire.errors import InputError, check_choices
+from thinwire.methods._replanning import WARM_UP_FACTOR
 from thinwire.methods.base import Paper, Traits, repr_without_defaults
 from thinwire.methods.changes import Changes, ChangesRule, Down, check_down
 from thinwire.methods.cycles import Cycle, cycles
@@ -39,7 +40,8 @@ class ASHL(Served):
     the code released under the paper's title. Unlike there, profiling trains and holds nobody up,
     upload and download are taken to be equally fast, the loss is the workers' training loss, and
     one learning-rate schedule spans both stages. In a script, the staleness bound gives way where
-    holding a rank back could block a barrier.
+    holding a rank back could block a barrier. Cycles there grow at most by doubling, and a worker
+    is profiled again if its profile turns out to be that of a warm-up.
 
     Args:
         coarse: local steps of the slowest worker in the coarse stage, at least 1.
@@ -120,7 +122,7 @@ class ASHL(Served):
         def due(cycle: Cycle) -> bool:
             return cycle.steps >= steps
 
-        for cycle in cycles(w, changes.step, due):
+        for cycle in cycles(w, changes.step, due, max(self.coarse, self.fine)):
             change_P = changes.change()
             began, tensors = w.comm.now(), changes.pack(change_P, density)
             sent = w.comm.now()
@@ -187,6 +189,7 @@ class _Member:
     assigned: Assignment | None = None
     drifted: int = 0
     samples: int = 0
+    num_commits: int = 0
 
 
 class _Rule(ChangesRule):
@@ -264,10 +267,15 @@ class _Rule(ChangesRule):
         return self.is_fine
 
     def _measure(self, member: _Member, times: Mapping[str, float]) -> bool:
-        """Take the times of a cycle; whether the worker has a new profile."""
+        """Take the times of a cycle; whether the worker's profile has changed."""
         link = times["transfer"]
         up, down = (2 * link, 0.0) if self._method.down == "topk" else (link, link)  # ρ scales `up`
         now = Profile(max(times["step"], 1e-9), up, down, times["select"])
+        member.num_commits += 1
+        if self._was_warming_up(member, now):
+            member.recent = deque([now], maxlen=_WINDOW)
+            member.profile = member.assigned = None
+            return True
         member.recent.append(now)
         if member.profile is not None and member.assigned is not None:
             off = abs(now.cycle(*member.assigned) / member.profile.cycle(*member.assigned) - 1)
@@ -277,6 +285,12 @@ class _Rule(ChangesRule):
         member.profile = Profile(*map(statistics.median, zip(*member.recent, strict=True)))
         member.drifted = 0
         return True
+
+    def _was_warming_up(self, member: _Member, now: Profile) -> bool:
+        """Whether one of a worker's first planned cycles has much faster steps than its profile."""
+        if member.profile is None or member.num_commits > 2 * _WINDOW or not self.may_warm_up:
+            return False
+        return member.profile.step > WARM_UP_FACTOR * now.step
 
     def _plan(self) -> None:
         method = self._method

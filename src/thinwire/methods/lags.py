@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice, pairwise
@@ -18,6 +18,7 @@ from thinwire.compress.coded import Packing, check_packing, form_for, prepare_co
 from thinwire.compress.cost import scatter_work, selection_work
 from thinwire.compress.warmup import check_warmup, warmed
 from thinwire.errors import InputError, check_choices
+from thinwire.methods._replanning import steps_until_check, was_warming_up
 from thinwire.methods._selecting import Select, Updates, by_select
 from thinwire.methods.base import (
     Look,
@@ -81,7 +82,8 @@ class LAGS(Method):
     gradient is being computed, and never fewer than `density` says. Three steps are measured for
     that, not overlapped, with more entries from one to the next, and rank 0's figures decide for
     all. A real run then follows its own clock and doesn't repeat bit for bit; the authors' own
-    figures are of a fixed density.
+    figures are of a fixed density. In a script, k is chosen once more if the steps are over twice
+    as fast 32 steps later, as after a warm-up.
 
     Departures from the paper: the learning rate is applied after the sum, as in the authors' code;
     a tensor that would send 1/P of its entries or more is sent whole, which is fewer bytes;
@@ -191,16 +193,31 @@ class LAGS(Method):
             if int(found[0, 0]) >= 0:
                 step.arrange(*found.tolist())
             else:
-                looks = []
-                for batch in islice(batches, _LOOKS):
-                    density = self._density_of_look(len(looks))
-                    looks.append(step.look_at_updates(batch, updates, order, density))
-                if len(looks) < _LOOKS:
-                    return
-                kept = self._hidden_behind_step(w, order, looks)
-                step.arrange(*agree(w, [order, kept], found))
+                assumed = self._adapt_to_step(w, step, updates, batches, found)
+                first = islice(batches, steps_until_check(w))
+                step_times = [step.train_on_updates(batch, updates) for batch in first]
+                if was_warming_up(w, assumed, step_times):
+                    self._adapt_to_step(w, step, updates, batches, found)
         for batch in batches:
             step.train_on_updates(batch, updates)
+
+    def _adapt_to_step(
+        self,
+        w: Worker,
+        step: _Step,
+        updates: Updates,
+        batches: Iterator[Batch],
+        found: torch.Tensor,
+    ) -> float:
+        """`_adapt` for entries that travel during the whole next step."""
+        order, looks = assumed_order(w), []
+        for batch in islice(batches, _LOOKS):
+            density = self._density_of_look(len(looks))
+            looks.append(step.look_at_updates(batch, updates, order, density))
+        if len(looks) < _LOOKS:
+            return 0.0
+        step.arrange(*agree(w, [order, self._hidden_behind_step(w, order, looks)], found))
+        return median(look.computing for look in looks)
 
     def _learn(self, w: Worker, step: _Step, found: torch.Tensor) -> None:
         """Train on as many batches as it takes to know the order, and how much to send."""
@@ -208,18 +225,26 @@ class LAGS(Method):
         step.arrange(order, self._least(w, order))
         if w.size == 1 or not (self.merge or self.adaptive):
             return
-        order = seen_order(w, step.train, torch.empty_like(found[0]))
+        order = seen_order(w, lambda batch: step.train(batch)[0], torch.empty_like(found[0]))
         if order is None:
             return
-        kept = self._least(w, order)
-        if self.adaptive:
-            looks = []
-            for batch in w.batches(min(_LOOKS, w.plan.steps - w.steps)):
-                looks.append(step.look(batch, order, self._density_of_look(len(looks))))
-            if not looks:
-                return
-            kept = self._hidden(w, order, looks)
-        step.arrange(*agree(w, [order, kept], found))
+        if not self.adaptive:
+            step.arrange(*agree(w, [order, self._least(w, order)], found))
+            return
+        assumed = self._adapt(w, step, order, found)
+        step_times = [step.train(batch)[1] for batch in w.batches(steps_until_check(w))]
+        if was_warming_up(w, assumed, step_times):
+            self._adapt(w, step, order, found)
+
+    def _adapt(self, w: Worker, step: _Step, order: list[int], found: torch.Tensor) -> float:
+        """Time a few steps, and choose each tensor's k. Returns a step's seconds of computing."""
+        looks = []
+        for batch in w.batches(min(_LOOKS, w.plan.steps - w.steps)):
+            looks.append(step.look(batch, order, self._density_of_look(len(looks))))
+        if not looks:
+            return 0.0
+        step.arrange(*agree(w, [order, self._hidden(w, order, looks)], found))
+        return median(look.computing for look in looks)
 
     def _density_of_look(self, number: int) -> float:
         return self.density ** ((_LOOKS - number) / _LOOKS)
@@ -275,11 +300,13 @@ class _Look:
             With updates there is one, of the whole step.
         selected: elements of a tensor, and seconds of choosing from it.
         gathered: bytes of entries of one worker, and seconds until all had all workers'.
+        computing: seconds of the forward and the backward pass, selecting left out.
     """
 
     gaps: list[float]
     selected: list[tuple[int, float]]
     gathered: list[tuple[int, float]]
+    computing: float
 
 
 class _Step:
@@ -305,6 +332,8 @@ class _Step:
         self._indices: dict[int, torch.Tensor] = {}
         self._gradient = 0, self._memory
         prepare(self._part(self._memory, max(range(len(w.layers)), key=self._numel)))
+        if method.adaptive:  # it may come to send any number of entries
+            prepare_coding(method.packing, memory.numel(), memory)
 
     def _numel(self, tensor: int) -> int:
         return self._w.layers[tensor].numel
@@ -364,8 +393,8 @@ class _Step:
         few = self._kept[tensor] < numel and self._kept[tensor] * self._w.size < numel
         return numel < self._method.dense_below or not few
 
-    def train(self, batch: Batch) -> list[int]:
-        """Train on a batch; the order in which the gradients came."""
+    def train(self, batch: Batch) -> tuple[list[int], float]:
+        """Train on a batch; the order in which the gradients came, and the seconds of computing."""
         order: list[int] = []
 
         def on_layer(tensor: int, gradient: torch.Tensor) -> None:
@@ -374,26 +403,33 @@ class _Step:
             sending.ready(tensor)
 
         sending = self._begin(batch)
-        self._w.gradient(batch, on_layer=on_layer)
+        _, computing = self._timed_gradient(batch, on_layer)
         sending.wait()
         self._apply()
-        return order
+        return order, computing
 
-    def train_on_updates(self, batch: Batch, updates: Updates) -> None:
-        """Train on a batch. Its update exists only after backward, so the earlier ones travel."""
+    def _timed_gradient(
+        self, batch: Batch, on_layer: Callable[[int, torch.Tensor], None] | None = None
+    ) -> tuple[torch.Tensor, float]:
+        began = self._w.comm.now()
+        return self._w.gradient(batch, on_layer=on_layer), self._w.comm.now() - began
+
+    def train_on_updates(self, batch: Batch, updates: Updates) -> float:
+        """Train on a batch, and return the seconds of computing. The batch's update exists only
+        after backward, so the earlier ones travel."""
         sending = self._begin(batch)
         self._gradient = 0, updates.unsent(batch)
         for tensor in self._kept:
             sending.ready(tensor)
-        gradient = self._w.gradient(batch)
+        gradient, computing = self._timed_gradient(batch)
         sending.wait()
         self._apply_updates(updates, gradient)
+        return computing
 
     def look_at_updates(
         self, batch: Batch, updates: Updates, order: Sequence[int], density: float
     ) -> _Look:
         """`train_on_updates` at that density by the clock: first the exchange, then the step."""
-        w = self._w
         self.arrange(order, [num_kept(density, self._numel(t)) for t in order], merge=False)
         self._clear()
         self._gradient = 0, updates.unsent(batch)
@@ -402,11 +438,9 @@ class _Step:
             for number, (tensor,) in enumerate(self._groups)
         }
         gathered = self._timed_exchanges(programs)
-        began = w.comm.now()
-        gradient = w.gradient(batch)
-        computing = w.comm.now() - began
+        gradient, computing = self._timed_gradient(batch)
         self._apply_updates(updates, gradient)
-        return _Look(gaps=[computing], selected=[], gathered=gathered)
+        return _Look(gaps=[computing], selected=[], gathered=gathered, computing=computing)
 
     def _apply_updates(self, updates: Updates, gradient: torch.Tensor) -> None:
         updates.memory_P = self._next_memory()
@@ -522,7 +556,7 @@ class _Step:
             left[tensor] = w.comm.now()
 
         self._clear()
-        w.gradient(batch, on_layer=on_layer)
+        _, seconds = self._timed_gradient(batch, on_layer)
         selected = [t for t in order if not self._whole(t)]
         gathered = self._timed_exchanges(programs)
         self._apply()
@@ -530,6 +564,7 @@ class _Step:
             gaps=[max(0.0, entered[b] - left[a]) for a, b in pairwise(order)] + [0.0],
             selected=[(self._numel(t), left[t] - entered[t]) for t in selected],
             gathered=gathered,
+            computing=seconds - sum(left[t] - entered[t] for t in order),
         )
 
     def _timed_exchanges(self, programs: dict[int, Program]) -> list[tuple[int, float]]:

@@ -87,11 +87,13 @@ class Rule(ABC):
         workers: that have joined and not left, each with its clock. A newcomer's clock starts at
             the slowest worker's; rules that need clocks advance them.
         progress: the share of a script's training that is done; 0 where that isn't known.
+        may_warm_up: whether the workers' first steps may be much slower than their later ones.
     """
 
     numbers: tuple[str, ...] = ()
     saved: ClassVar[tuple[str, ...]] = ()
     progress: float = 0.0
+    may_warm_up: bool = True
 
     def __init__(self, center: Center):
         self.center = center
@@ -227,7 +229,9 @@ class Served(Method):
 
     def server(self, s: Server) -> None:
         """See `Method`."""
-        _drive(s, self.rule(s), self.local_steps)
+        rule = self.rule(s)
+        rule.may_warm_up = math.isinf(s.plan.steps)  # a script, and no built-in task
+        _drive(s, rule, self.local_steps)
 
 
 def served_traits(traffic: str, staleness: str) -> Traits:

@@ -13,6 +13,7 @@ from thinwire import collectives
 from thinwire._base.flat import Layer
 from thinwire.collectives import traffic
 from thinwire.errors import InputError, check_choices
+from thinwire.methods._replanning import steps_until_check, was_warming_up
 from thinwire.methods.base import (
     Look,
     Method,
@@ -57,7 +58,8 @@ class WFBP(Method):
     messages take (three steps, not overlapped). Two steps each then try that grouping, a message a
     tensor and one message, and the fastest of them stays. So a real run follows its
     own clock, and sums of another grouping may differ in the last bits. All others repeat bit for
-    bit.
+    bit. In a script, the choice is made once more if a timed step took over twice as long as the
+    steps do 32 steps later, as after a warm-up or an early evaluation.
 
     Departures from the papers: messages share the network instead of queueing for one channel,
     unless `at_once` says so; start-ups then overlap, and there is less for merging to save, which
@@ -199,42 +201,51 @@ class WFBP(Method):
         )
         if order is None:
             return first
-        if self.groups == "buckets":
-            groups = self.buckets_of(w, order)
-        elif self.groups == "tensor":
-            groups = per_tensor(order)
-        else:
-            batches = w.batches(min(_LOOKS, w.plan.steps - w.steps))
-            looks = [_look(w, batch, order, self.via) for batch in batches]
-            if not looks:
-                return groups
-            groups = self._timed(w, order, looks)
-        agree(w, [order, _numbers(groups)], found)
-        if self.groups in ("merged", "optimal"):
-            found[1] = torch.tensor(_numbers(self._tried(w, _groups(found))), device="cpu")
-        return _groups(found)
+        if self.groups in ("buckets", "tensor"):
+            groups = self.buckets_of(w, order) if self.groups == "buckets" else per_tensor(order)
+            agree(w, [order, _numbers(groups)], found)
+            return _groups(found)
+        groups, longest = self._choose(w, order, found)
+        step_times, began = [], w.comm.now()
+        for batch in w.batches(steps_until_check(w)):
+            complete, summed = self._step(w, batch, groups)[1]
+            step_times.append(complete - began)
+            began = summed
+        if was_warming_up(w, longest, step_times):
+            groups, _ = self._choose(w, order, found)
+        return groups
 
-    def _tried(self, w: Worker, groups: Groups) -> Groups:
-        """The grouping, or one of the two extremes where steps show that it is faster."""
-        order = [tensor for group in groups for tensor in group]
-        candidates = [groups, per_tensor(order), whole(order)]
-        exposed = [self._exposed(w, each) for each in candidates]
-        return candidates[exposed.index(min(exposed))]
+    def _choose(self, w: Worker, order: list[int], found: torch.Tensor) -> tuple[Groups, float]:
+        """Train on a few batches, and take the model's grouping, or one of the two extremes where
+        steps show that it is faster. Also returns this rank's longest time for a timed step."""
+        batches = w.batches(min(_LOOKS, w.plan.steps - w.steps))
+        looks = [_look(w, batch, order, self.via) for batch in batches]
+        if not looks:
+            return per_tensor(order), 0.0
+        agree(w, [order, _numbers(self._timed(w, order, looks))], found)
+        candidates = [_groups(found), per_tensor(order), whole(order)]
+        exposed, step_times = zip(*(self._exposed(w, groups) for groups in candidates), strict=True)
+        best = candidates[exposed.index(min(exposed))]
+        found[1] = torch.tensor(_numbers(best), device="cpu")
+        return best, max(median(max(look.ready) for look in looks), *step_times)
 
-    def _exposed(self, w: Worker, groups: Groups) -> float:
+    def _exposed(self, w: Worker, groups: Groups) -> tuple[float, float]:
         """Train on two batches; by how much the second step took longer than the slowest worker's
         computing, which varies by chance. The first is there because workers that have their sums
-        early begin the next step early."""
+        early begin the next step early. Also returns this rank's longer time outside the waits."""
         with w.phase("merge"):
             collectives.barrier(w.comm)
         start, seen = w.comm.now(), [0.0, 0.0, 0.0]
+        longest, ended = 0.0, start
         for batch in w.batches(min(2, w.plan.steps - w.steps)):
-            began = w.comm.now()
             complete, summed = self._step(w, batch, groups)[1]
-            seen = [seen[1], summed - start, complete - began]
+            longest = max(longest, complete - start - seen[1])
+            # What a script does between two steps, such as an evaluation, is no cost of messages.
+            seen = [seen[1], summed - start, complete - ended]
+            ended = w.comm.now()
         of_all = w.all_gather(torch.tensor(seen, dtype=torch.float64, device="cpu"))
         before, after, computing = torch.stack(of_all).amax(0).tolist()
-        return after - before - computing
+        return after - before - computing, longest
 
     def buckets_of(self, w: Worker, order: Sequence[int]) -> Groups:
         """The messages of groups = "buckets"."""
