@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import itertools
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -11,17 +10,12 @@ from types import ModuleType
 import numpy as np
 import torch
 
+from thinwire._base.compiling import load_kernels
 from thinwire.errors import InputError
 
 
-@functools.cache
 def _kernels() -> ModuleType | None:
-    """None where numba finds no folder to keep compiled code in, or does not work."""
-    try:
-        from thinwire.coded import _numba
-    except (ImportError, RuntimeError):
-        return None
-    return _numba
+    return load_kernels("thinwire.coded._numba")
 
 
 @dataclass(frozen=True, eq=False, repr=False)

@@ -54,9 +54,11 @@ def form_for(packing: Packing, count: int) -> Form:
 
 
 def prepare_coding(packing: Packing, count: int, memory: torch.Tensor) -> None:
-    """Load the compiled kernels now if messages of that many entries of this memory will be coded,
-    so that no timed step waits for it. Blocks for a second or two, at most once in a process."""
-    if not memory.is_meta and is_coded(packing, count):
+    """Load the compiled kernels now if messages of that many entries of this memory will be coded
+    or summed by them, so that no timed step waits for it. Blocks for a second or two, at most once
+    in a process."""
+    is_summed = memory.is_cpu and memory.dtype == torch.float32
+    if is_summed or (not memory.is_meta and is_coded(packing, count)):
         kernels()
 
 

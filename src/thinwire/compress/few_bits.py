@@ -23,6 +23,11 @@ _COMPILED_FROM = 1 << 17
 _MAGNITUDES = (0.0, *(2.0**power for power in range(-6, 1)))
 
 
+def prepare_few_bits(x: torch.Tensor) -> None:
+    """Load the compiled kernels now if they would code this vector, so that no step waits."""
+    round_kernels(x, _COMPILED_FROM)
+
+
 def to_e3m0(x: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     """Codes and scales of a vector, on its device: each value becomes the nearest of 0 and
     ±1, ±1/2 … ±1/64 times the largest magnitude of its block.

@@ -6,6 +6,7 @@ import math
 from dataclasses import dataclass
 from typing import ClassVar
 
+from thinwire.compress.differences import prepare_any_rounds
 from thinwire.errors import InputError
 from thinwire.methods.base import Method, Traits
 from thinwire.methods.rounds import ELASTIC, average_models, local_rounds
@@ -44,6 +45,8 @@ class Auto(Method):
         """See `Method`."""
         if w.size > 1 and w.plan.steps < math.inf:
             raise InputError("auto can't choose here: name the method that `thinwire plan` advises")
+        if w.size > 1 and not w.comm.simulated:
+            prepare_any_rounds(w.params.numel())
         if "theta" in vars(w.state):  # the last common model, where an outer optimizer would start
             w.remember_model("theta", on_host=True)
         for ended in local_rounds(w, self.period):

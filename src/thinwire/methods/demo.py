@@ -7,6 +7,7 @@ from typing import ClassVar
 
 from thinwire.compress import memory_for
 from thinwire.compress.chunks import SIDE, Chunks, sum_entries
+from thinwire.compress.coded import prepare_coding
 from thinwire.compress.topk import check_density
 from thinwire.errors import InputError
 from thinwire.methods.base import Method, Paper, Traits, Tuned, lockstep_traits
@@ -74,6 +75,7 @@ class DeMo(Method):
         """See `Method`."""
         chunks = Chunks(w.layers, self.density, cosine=True)
         momentum = w.remember("momentum", memory_for(w.params), ranks="sum")
+        prepare_coding("coded", sum(chunks.kept), momentum)
         for batch in w.batches():
             gradient = w.gradient(batch)
             momentum.mul_(self.decay).add_(gradient, alpha=w.lr * batch.weight)

@@ -7,7 +7,9 @@ from dataclasses import dataclass, replace
 from typing import ClassVar
 
 from thinwire.compress.chunks import Chunks
+from thinwire.compress.coded import prepare_coding
 from thinwire.compress.differences import accumulate_difference
+from thinwire.compress.few_bits import prepare_few_bits
 from thinwire.compress.rounding import Narrow
 from thinwire.compress.topk import check_density
 from thinwire.errors import InputError
@@ -107,6 +109,8 @@ class SparseLoCo(Method):
         """See `Method`."""
         theta, chunks = w.remember_model("theta", on_host=True), Chunks(w.layers, self.density)
         error = w.remember_zeros("memory", theta, ranks="sum")
+        prepare_coding("coded", sum(chunks.kept), error)
+        prepare_few_bits(error)
         for ended in local_rounds(w, self.every, self.pace, lr_scale=self.lr_scale):
             with w.phase("select"):
                 accumulate_difference(theta, w.params, ended.shares[w.rank], self.decay, error)

@@ -12,6 +12,7 @@ import torch
 
 from thinwire._base.flat import pieces
 from thinwire.compress.differences import difference
+from thinwire.compress.few_bits import prepare_few_bits
 from thinwire.compress.rounding import MeanForm
 from thinwire.errors import InputError, check_choices
 from thinwire.methods.background import Reader, start_sum_in_pieces, start_sum_with_feedback
@@ -248,6 +249,8 @@ class _Stream:
     def __init__(self, method: StreamingDiLoCo, w: Worker):
         self._method, self._w, mu = method, w, method.outer_momentum
         self._theta = theta = w.remember_model("theta", on_host=True)
+        if method.bits == 4:
+            prepare_few_bits(theta)
         self._outer = w.optimizer(
             theta, lr=method.outer_lr, momentum=mu, nesterov=mu > 0, ranks="alike"
         )

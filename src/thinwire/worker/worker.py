@@ -14,6 +14,7 @@ import torch
 from thinwire import collectives
 from thinwire._base.flat import Flat, Layer, pieces, widened
 from thinwire.collectives.pieces import PIECES_ABOVE, all_reduce_in_pieces
+from thinwire.compress.differences import outer_kernels
 from thinwire.errors import InputError
 from thinwire.seeds import generator_for
 from thinwire.wire.base import Comm
@@ -252,6 +253,8 @@ class Worker(Training):
         # Some releases of torch garble a copy from MPS that also converts, so it moves first.
         moved = self.params.to(device)
         copy = moved.to(dtype, copy=moved.device == self.params.device)
+        if on_host:
+            outer_kernels(copy)  # loaded now, and not at the end of the first round
         return self.remember(name, copy, ranks="alike")
 
     def resume(

@@ -26,7 +26,8 @@ from thinwire import collectives
 from thinwire._base.fibers import inside_backward
 from thinwire._base.torch_internals import DDP_HOOKS, queue_callback
 from thinwire.collectives import Sparse, all_gather_sparse
-from thinwire.compress import accumulate_and_select, add_sets, prepare
+from thinwire.compress import accumulate_and_select, add_sets
+from thinwire.compress.coded import prepare_coding
 from thinwire.compress.cost import selection_work
 from thinwire.compress.rounding import sum_in_16_bits
 from thinwire.compress.warmup import num_warmed
@@ -114,6 +115,7 @@ def bucket_hook(
             except RuntimeError as error:  # one of torch's built-in ones
                 raise InputError(_ONE_HOOK) from error
         if sends:
+            _load_kernels(method, model)
             _hook_of[ddp] = hook
             _start_journal(hook)
         elif current_launch().record is not None and group_of(ddp).size() == public.size():
@@ -121,6 +123,15 @@ def bucket_hook(
             hook.undo.callback(add_forward_pre_hook(ddp, hook.count_step))
         failed.pop_all()
     return hook
+
+
+def _load_kernels(method: Method, model: nn.Module) -> None:
+    """Load what a sparse method needs, before the clock starts and the buckets are known."""
+    if isinstance(method, TopK | GTopK):
+        params = [param for param in model.parameters() if param.requires_grad]
+        k = num_warmed(method.density, 0, method.warmup, sum(map(torch.numel, params)))
+        for param in params:
+            prepare_coding(method.packing, k, param)
 
 
 def _start_journal(hook: DDPHook, timed: bool = True) -> None:
@@ -414,7 +425,6 @@ class _ErrorMemories:
             if sum(sizes) != buffer.numel():
                 raise ThinwireError("DDP's bucket holds more than its parameters' gradients")
             memory = torch.zeros_like(buffer)
-            prepare(memory)
             for name, view in zip(names, memory.split(sizes), strict=True):
                 if name in self.of_param:
                     view.copy_(self.of_param[name])
