@@ -131,3 +131,15 @@ def test_the_notebook_runs_and_shows_its_results(tmp_path, monkeypatch):
         assert title in "".join(ElementTree.fromstring(figure.svg).itertext())
     with pytest.raises(tw.InputError, match="no run logged a test accuracy"):
         main.run.plot("accuracy")
+
+
+@pytest.mark.slow
+def test_a_module_is_planned_like_its_name():
+    from torchvision.models import squeezenet1_1
+
+    named, built = (
+        tw.plan(model=model, nodes=2, link="1gbit") for model in ("squeezenet1_1", squeezenet1_1())
+    )
+    assert built.rows == named.rows
+    with pytest.raises(tw.InputError, match="model is a function: give a torch module or a name"):
+        tw.plan(model=squeezenet1_1, nodes=2, link="1gbit")

@@ -273,6 +273,12 @@ def test_a_script_where_the_method_cannot_act_is_an_error(tmp_path, script, said
     codes, output = ranks(tmp_path, script, "--method", LOCAL, "t.py")
     assert codes == [2, 2], output
     assert said in output
+    if "without reaching" in said:
+        lines = (
+            'import thinwire as tw\n  model, optimizer = tw.distribute(model, optimizer, method="'
+        )
+        assert f'{lines}localsgd", every=' in output
+        assert "\n  tw.finish()" in output
     assert "SAVED" not in output
 
 

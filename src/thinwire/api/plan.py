@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import json
 import math
+import os
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -32,6 +33,8 @@ from thinwire.report.figures import scale_svg, timelines_svg
 from thinwire.units import parse_compute, parse_count, parse_power, parse_time
 
 if TYPE_CHECKING:
+    from torch import nn
+
     from thinwire.methods import Method
     from thinwire.planner.coding import CodingPlan
     from thinwire.planner.simulate import Scene
@@ -40,7 +43,7 @@ if TYPE_CHECKING:
 def plan(
     cluster: File | Cluster = "",
     *,
-    model: File = "",
+    model: File | nn.Module = "",
     batch: int | None = None,
     nodes: int = 0,
     link: str = "",
@@ -55,7 +58,8 @@ def plan(
 
     Args:
         cluster: a preset, a TOML file or a `Cluster`; or give `nodes` and `link`.
-        model: a known model, a Hugging Face name or folder, or "module:function".
+        model: a torch module, a known model's name, a Hugging Face name or folder, or
+            "module:function". A module is left unchanged.
         batch: the batch size of each worker; by default 32, or the task's.
         nodes: number of equal machines on one switch.
         link: each machine's link: "1gbit", "100 Mbit/s".
@@ -70,8 +74,8 @@ def plan(
         InputError: an argument that is wrong or has no effect.
     """
     defaults = vars(Question())
-    typed: dict[str, Any] = {"methods": ",".join(method_specs(methods))}
-    for key, value in (options | {"model": model, "nodes": nodes, "link": link}).items():
+    typed: dict[str, Any] = {"methods": ",".join(method_specs(methods)), "model": _model(model)}
+    for key, value in (options | {"nodes": nodes, "link": link}).items():
         if key not in defaults:
             raise InputError(f"plan() has no argument {key!r}: {nearest(key, defaults)}")
         if key in ("step_time", "latency", "deadline") and isinstance(value, int | float):
@@ -96,11 +100,21 @@ def plan(
     )
 
 
+def _model(model: File | nn.Module | None) -> str | nn.Module:
+    if model is None or isinstance(model, str | os.PathLike):
+        return os.fspath(model or "")
+    from torch import nn  # a plan for a name needs no torch
+
+    if not isinstance(model, nn.Module):
+        raise InputError(f"model is a {type(model).__name__}: give a torch module or a name")
+    return model
+
+
 @dataclass(frozen=True, kw_only=True)
 class Question:
     """The options of `thinwire plan` as typed; empty or 0 where not given."""
 
-    model: str = ""
+    model: str | nn.Module = ""
     params: str = ""
     batch: int | None = None
     sequence: int = 0

@@ -3,7 +3,7 @@
 # No postponed annotations: typer would compile and evaluate them four times at each start.
 from collections.abc import Callable
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, NoReturn
 
 import click
 import typer
@@ -110,6 +110,7 @@ def share(
     interface: Annotated[
         str | None, typer.Option(help="The only network interface or address to use.")
     ] = None,
+    method: Annotated[str | None, typer.Option(hidden=True)] = None,
 ) -> Callable[[], None]:
     """Run a script for one PC as `python` would, and let other GPUs and PCs speed it up.
 
@@ -127,6 +128,8 @@ def share(
     `thinwire join` line for other PCs, which may come and go at any time. They get the script and
     the files that it has read, and compute a share of each step.
     """
+    if method is not None:
+        _refuse_method(method, command or ["train.py"], hosts or 2)
     if not command:
         raise click.UsageError("Missing argument 'SCRIPT': as in thinwire share train.py")
     if no_send and send:
@@ -147,6 +150,20 @@ def share(
         pair=pair,
     )
     return prepare_sharing(request)
+
+
+def _refuse_method(method: str, command: list[str], hosts: int) -> NoReturn:
+    from thinwire._base.system.shell import command_line
+    from thinwire.methods.table import refuse_other_system
+
+    refuse_other_system(method, command_line(command))
+    line = command_line(["thinwire", "run", "--hosts", str(hosts), "--method", method, *command])
+    raise InputError(
+        f"share has no --method, since it chooses how to exchange by itself. To train with that "
+        f"method, type:\n  {line}\nThat takes a script for DDP, a Trainer, Lightning or "
+        "Accelerate. A plain loop needs three more lines; see docs/guides/own_loop.md in "
+        "thinwire's repository"
+    )
 
 
 def demo(

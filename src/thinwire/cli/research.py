@@ -62,9 +62,13 @@ def cite(
 
     thinwire cite gtopk
     """
-    from thinwire.methods import load_method
+    from thinwire.methods import METHODS, load_method
+    from thinwire.methods.table import plain_name
+    from thinwire.reproduce.table import REPRODUCTIONS
 
-    paper = load_method(name).paper
+    # MG-WFBP is a setting of another paper's method, and SAZD is no method at all.
+    system = None if plain_name(name) in METHODS else REPRODUCTIONS.get(plain_name(name))
+    paper = system().paper if system else load_method(name).paper
     print(f"{name}: no publication is stated" if paper is None else paper.cite())
     return 0
 

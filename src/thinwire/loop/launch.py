@@ -21,6 +21,7 @@ from torch import nn
 
 from thinwire._base.advice import advise_flags
 from thinwire.methods import Method, load_method
+from thinwire.methods.table import resolve_alias
 
 
 class Role(Protocol):
@@ -92,6 +93,8 @@ class Launch:
         >>> [Launch(method=m).method_for("wfbp", {"accumulate": 2}) for m in ("ddp", "ssgd")]
         [('ddp', {'accumulate': 2}), ('ssgd', {})]
         """
+        if isinstance(own, str):
+            own, settings = resolve_alias(own, settings)
         if self.method is None:
             return own, dict(settings)
         new, old = load_method(self.method), load_method(own) if isinstance(own, str) else type(own)

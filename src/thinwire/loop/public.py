@@ -42,6 +42,7 @@ from thinwire.loop.record._start import start_journal
 from thinwire.loop.shared._own_loop import keep_one_model
 from thinwire.methods import Auto, Method, build_method, load_method
 from thinwire.methods.fit import check_optimizer
+from thinwire.methods.table import python_arguments, split_spec
 from thinwire.wire.rendezvous import place_from_environment
 from thinwire.wire.virtual.remote import session
 
@@ -307,11 +308,9 @@ def _start_journal(
 def choose_method(method: str | Method, settings: Mapping[str, Any]) -> tuple[Method, int]:
     """The method, and the backward passes before each step where it must know them."""
     if isinstance(method, str) and "=" in method:
-        name = ":".join(part for part in method.split(":") if "=" not in part)
-        given = ", ".join(part for part in method.split(":") if "=" in part)
         raise InputError(
             f"method = {method!r}: pass settings as keyword arguments: distribute(..., "
-            f'method="{name}", {given})'
+            f"{python_arguments(*split_spec(method))})"
         )
     cls = load_method(method) if isinstance(method, str) else type(method)
     passes = 1

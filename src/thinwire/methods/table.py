@@ -6,7 +6,9 @@ import dataclasses
 import importlib
 import importlib.util
 import inspect
+import json
 import sys
+import tomllib
 import typing
 from collections.abc import Mapping
 from typing import Any, TypeVar
@@ -102,6 +104,77 @@ METHODS: dict[str, type[Method]] = {
 }
 """From the simplest on: of methods that are equally good, a plan proposes the first."""
 
+_ALIASES: dict[str, tuple[str, dict[str, Any]]] = {
+    "chocosgd": ("choco", {}),
+    "lagssgd": ("lags", {}),
+    "mgwfbp": ("wfbp", {"groups": "merged"}),
+    "sapspsgd": ("saps", {}),
+    "streamingdiloco": ("streaming", {}),
+}
+"""The papers' names that differ from ours by more than capitals and hyphens."""
+
+_COMMANDS = {
+    "sazd": "thinwire share --hosts 4 --coded {script}",
+    "fedcv": "thinwire fed train FOLDER",
+    "ddto": "thinwire place --solvers ddto",
+}
+"""Published systems that have a command of their own."""
+
+
+def plain_name(name: str) -> str:
+    """A name without the capitals and hyphens of its paper."""
+    return name.lower().replace("-", "").replace("_", "")
+
+
+def resolve_alias(name: str, settings: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
+    """Our name and settings for a method that is spelled as in its paper; any other is unchanged.
+
+    >>> resolve_alias("gTop-k", {}), resolve_alias("mg-wfbp", {"at_once": 1})
+    (('gtopk', {}), ('wfbp', {'groups': 'merged', 'at_once': 1}))
+    """
+    plain = plain_name(name)
+    name, implied = _ALIASES.get(plain, (plain if plain in METHODS else name, {}))
+    return name, {**implied, **settings}
+
+
+def refuse_other_system(name: str, script: str = "train.py") -> None:
+    """Raise an InputError with the right command, for a published system that is no method."""
+    if command := _COMMANDS.get(plain_name(name)):
+        raise InputError(
+            f"{name} is not a method, but has a command of its own: {command.format(script=script)}"
+        )
+
+
+def python_arguments(name: str, settings: Mapping[str, Any]) -> str:
+    """The keyword arguments that choose a method in Python.
+
+    >>> print(python_arguments("gtopk", {"density": 0.03, "select": "updates"}))
+    method="gtopk", density=0.03, select="updates"
+    """
+    return ", ".join(
+        f"{key}={json.dumps(value) if isinstance(value, str) else repr(value)}"
+        for key, value in {"method": name, **settings}.items()
+    )
+
+
+def split_spec(text: str) -> tuple[str, dict[str, Any]]:
+    """The name and the settings of the command line's form, such as `ssgd:accumulate=8`."""
+    parts = text.strip().split(":")
+    name = ":".join(part for part in parts if "=" not in part)
+    return resolve_alias(name, dict(parse_assignment(part) for part in parts if "=" in part))
+
+
+def parse_assignment(text: str) -> tuple[str, Any]:
+    """The key and the value of `key=value`; the value is TOML, or else a plain word."""
+    key, equals, value = text.rpartition("=")  # a label may hold one, as in "ssgd accumulate=8"
+    if not equals or not key.strip():
+        raise InputError(f"--set {text!r}: the form is key=value, as in train.lr=0.1")
+    try:
+        parsed = tomllib.loads(f"x = {value.strip()}")["x"]
+    except tomllib.TOMLDecodeError:
+        parsed = value.strip()
+    return key.strip(), parsed
+
 
 def load_method(name: str) -> type[Method]:
     """The method of that name, or a user's own as `module:Class`.
@@ -114,12 +187,13 @@ def load_method(name: str) -> type[Method]:
     'GTopK'
     """
     if "=" in name:
-        short = name.partition("=")[0].rpartition(":")[0]
         raise InputError(
             f"method = {name!r}: in Python, pass settings as keyword arguments, as in "
-            f"method={short!r}, {name[len(short) + 1 :].replace(':', ', ')}"
+            f"{python_arguments(*split_spec(name))}"
         )
     if ":" not in name:
+        refuse_other_system(name)
+        name, _ = resolve_alias(name, {})
         named = {**METHODS, "auto": Auto}
         if name not in named:
             raise InputError(f"method = {name!r}: {nearest(name, named)}, or module:Class")
@@ -159,6 +233,7 @@ def build_method(name: str, settings: Mapping[str, Any]) -> Method:
     >>> build_method("gtopk", {"density": "0.001"}).density
     0.001
     """
+    name, settings = resolve_alias(name, settings)
     return convert_settings(load_method(name), name, settings)
 
 

@@ -19,6 +19,8 @@ from thinwire.models.table import Storage, check_count, make_layers
 from thinwire.models.times import LayerTimes, layers_beside, load_layer_times
 
 if TYPE_CHECKING:
+    from torch import nn
+
     from thinwire.tasks import Task
 
 OPTIMIZERS = {
@@ -86,8 +88,8 @@ MODELS = {
 }
 
 
-def find_model(name: str, sequence: int | None = None) -> Model:
-    """The model of any name that `thinwire.models.describe` takes.
+def find_model(name: str | nn.Module, sequence: int | None = None) -> Model:
+    """The model of any name or module that `thinwire.models.describe` takes.
 
     Args:
         name: built-in names need no torch; their capitals and underscores don't matter.
@@ -99,7 +101,7 @@ def find_model(name: str, sequence: int | None = None) -> Model:
     >>> find_model("ResNet50").num_params
     25557032
     """
-    found = MODELS.get(name.strip().lower().replace("_", "-"))
+    found = MODELS.get(name.strip().lower().replace("_", "-")) if isinstance(name, str) else None
     if found is not None and sequence is None:
         return found
     try:
@@ -190,7 +192,7 @@ def _bare_table(shapes: Sequence[tuple[int, ...]], flops: float) -> ModelTable:
 
 
 def make_workload(
-    model: str | None = None,
+    model: str | nn.Module | None = None,
     *,
     params: int | None = None,
     batch: int = 32,

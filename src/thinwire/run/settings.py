@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import tomllib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -14,7 +13,7 @@ from thinwire._base.files import parse_toml, read_text
 from thinwire.errors import InputError, check_choices, nearest
 from thinwire.methods import METHODS, Method, build_method
 from thinwire.methods.fit import check_collectives, check_optimizer
-from thinwire.methods.table import convert_settings
+from thinwire.methods.table import convert_settings, parse_assignment, split_spec
 
 _REAL_ONLY = ("collectives", "deadline", "warn_after", "emulate")
 _VIRTUAL_ONLY = ("link_model",)
@@ -134,9 +133,7 @@ class MethodSpec:
         >>> MethodSpec.parse("mine:Method").name
         'mine:Method'
         """
-        parts = text.strip().split(":")
-        name = ":".join(p for p in parts if "=" not in p)
-        settings = dict(_assignment(p) for p in parts if "=" in p)
+        name, settings = split_spec(text)
         if not name.strip(": "):
             raise InputError(f"method {text!r}: a name is needed, as in ssgd:accumulate=8")
         return MethodSpec(name=name, settings=settings)
@@ -157,18 +154,7 @@ def parse_assignments(texts: Iterable[str]) -> dict[str, Any]:
     >>> parse_assignments(["train.lr=0.1", "train.split=by_speed"])
     {'train.lr': 0.1, 'train.split': 'by_speed'}
     """
-    return dict(_assignment(text) for text in texts)
-
-
-def _assignment(text: str) -> tuple[str, Any]:
-    key, equals, value = text.rpartition("=")  # a label may hold one, as in "ssgd accumulate=8"
-    if not equals or not key.strip():
-        raise InputError(f"--set {text!r}: the form is key=value, as in train.lr=0.1")
-    try:
-        parsed = tomllib.loads(f"x = {value.strip()}")["x"]
-    except tomllib.TOMLDecodeError:
-        parsed = value.strip()
-    return key.strip(), parsed
+    return dict(parse_assignment(text) for text in texts)
 
 
 def read_settings(path: Path) -> dict[str, Any]:

@@ -22,6 +22,7 @@ from thinwire.errors import InputError
 from thinwire.loop.interface import Loop, alive, begin_loops, end_loops, schedulers_of
 from thinwire.loop.launch import Launch, set_launch
 from thinwire.methods import METHODS
+from thinwire.methods.table import resolve_alias
 from thinwire.run._unedited._frameworks import when_imported
 from thinwire.run._unedited._imposed import add_trainer_callback
 from thinwire.run.program import Program
@@ -73,6 +74,7 @@ class Script(AbstractSetup):
             kind, settings = type(method), changed_settings(method)
             names = {each: name for name, each in METHODS.items()}
             method = names.get(kind, f"{kind.__module__}:{kind.__name__}")
+        method, settings = resolve_alias(method, settings)
         self._own = MethodSpec(name=method, settings=settings)
         facts = {
             **optimizer_facts(loop.optimizer, loop.flat),

@@ -35,6 +35,7 @@ from thinwire.loop.interface import (
     running,
 )
 from thinwire.loop.launch import Launch, current_launch, set_launch
+from thinwire.methods.table import python_arguments
 from thinwire.run._unedited._frameworks import allow_any_device, place_frameworks
 from thinwire.run._unedited._imposed import impose
 from thinwire.run._unedited._report import RunReport
@@ -273,13 +274,17 @@ class _Watch:
                 f"{self._program.name} {when} without loading a model that --split can split. That "
                 "must be a causal language model, loaded by from_pretrained of transformers"
             )
+        arguments = python_arguments(self._spec.name, self._spec.settings)
         raise InputError(
             f"{self._program.name} {when} without reaching a place where {self._spec.name} can "
             f"act. {_SHARE}. `thinwire run` needs a training by Transformers' Trainer, Lightning, "
             "Accelerate, Fabric or DistributedDataParallel, each with a whole model on every rank: "
-            "no FSDP or DeepSpeed. A plain loop can also get the lines `model, optimizer = "
-            "tw.distribute(model, optimizer)` and `loader = tw.shard(loader)`; "
-            "see docs/guides/own_loop.md in thinwire's repository"
+            "no FSDP or DeepSpeed. A plain loop gets the method by these three lines:\n"
+            "  import thinwire as tw\n"
+            f"  model, optimizer = tw.distribute(model, optimizer, {arguments})\n"
+            "  tw.finish()  # after the loop\n"
+            "Iterate over `tw.shard(loader)`, unless each machine has data of its own. "
+            "See docs/guides/own_loop.md in thinwire's repository"
         )
 
     def _on_popen(self, plain: Any, process: Any, args: Any, *more: Any, **options: Any) -> None:
