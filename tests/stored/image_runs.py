@@ -1,14 +1,15 @@
 """Stores stopped runs and manifests of images that later rules of reading read differently.
 
 test_image_runs.py resumes them with today's version. From the root of the version that is to be
-kept, here f74c9f73:
+kept, here e0d119f4, with the names of the runs to store:
 
     export PYTHONPATH=$PWD/src:.../tests/stored
-    python .../tests/stored/image_runs.py .../tests/stored/f74c9f73
+    python .../tests/stored/image_runs.py .../tests/stored/e0d119f4 fed_by_sixth_rules ...
 """
 
 import contextlib
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import folders
@@ -34,7 +35,25 @@ def draw_competition() -> None:
     Path("data/SampleSubmission.csv").write_text("\n".join(["image_id,dx", *rows]))
 
 
+def draw_numbered() -> None:
+    """The same with four more images, whose numbers a spreadsheet has written as decimals."""
+    draw_competition()
+    with open("data/labels.csv", "a") as table:
+        for number in range(1001, 1005):
+            pixels = np.random.default_rng(number).integers(0, 255, (8, 8, 3), np.uint8)
+            Image.fromarray(pixels).save(f"data/{number}.png")
+            table.write(f"\n{number}.0,{number % 2},P{number}")
+
+
 def fed_by_fifth_rules(resume: bool):
+    return stopped_fed(resume, draw_competition)
+
+
+def fed_by_sixth_rules(resume: bool):
+    return stopped_fed(resume, draw_numbered)
+
+
+def stopped_fed(resume: bool, draw: Callable[[], None]):
     from thinwire.federated.study import train_images
 
     def stop(stage, done, *_):
@@ -42,7 +61,7 @@ def fed_by_fifth_rules(resume: bool):
             raise KeyboardInterrupt
 
     if not resume:
-        draw_competition()
+        draw()
     model = {"model": "small", "size": 8, "frozen": True}
     with contextlib.suppress(KeyboardInterrupt):
         train_images(
@@ -52,6 +71,14 @@ def fed_by_fifth_rules(resume: bool):
 
 
 def skin_by_fifth_rules(resume: bool):
+    return stopped_skin(resume, draw_competition)
+
+
+def skin_by_sixth_rules(resume: bool):
+    return stopped_skin(resume, draw_numbered)
+
+
+def stopped_skin(resume: bool, draw: Callable[[], None]):
     from thinwire.api import skin
     from thinwire.skin.settings import FineTuning, members_of
 
@@ -63,7 +90,7 @@ def skin_by_fifth_rules(resume: bool):
             raise KeyboardInterrupt
 
     if not resume:
-        draw_competition()
+        draw()
         folders.tiny_transformer()
     members = members_of(None, ["dino@32"])
     tuning = FineTuning(epochs=6, batch=16)
@@ -99,4 +126,5 @@ def manifests_with_copies(resume: bool):
 
 if __name__ == "__main__":
     folders.TRAININGS = (fed_by_fifth_rules, skin_by_fifth_rules, manifests_with_copies)
-    folders.main(Path(sys.argv[1]).resolve())
+    folders.TRAININGS += (fed_by_sixth_rules, skin_by_sixth_rules)
+    folders.main(Path(sys.argv[1]).resolve(), *sys.argv[2:])

@@ -97,8 +97,9 @@ def test_a_skin_model_predicts_the_same_and_a_stopped_fine_tuning_resumes(resume
     assert now == close(then)
 
 
-def test_a_plain_and_a_private_skin_model_predict_the_same(resumed):
-    now, then = resumed(folders.skin_models, "7f12194")
+@pytest.mark.parametrize("version", ["7f12194", "e0d119f4"])
+def test_a_plain_and_a_private_skin_model_predict_the_same(resumed, version):
+    now, then = resumed(folders.skin_models, version)
     assert now == close(then)
 
 
@@ -134,7 +135,7 @@ def test_a_model_of_findings_predicts_the_same(resumed):
 
 
 @pytest.mark.distributed
-@pytest.mark.parametrize("version", ["27dd766c", "f74c9f73"])
+@pytest.mark.parametrize("version", ["27dd766c", "f74c9f73", "e0d119f4"])
 def test_paired_pcs_still_know_each_other_and_the_record_of_share_has_its_figures(resumed, version):
     now, then = resumed(folders.pairing, version)
     assert now == close(then)
@@ -160,3 +161,8 @@ def test_models_that_go_by_rank_answer_and_resume_as_they_did_and_say_so(resumed
     for api, folder in ((skin, "skin"), (fed, "fed")):
         (answer,) = api.predict(Path(folder), [Path("data/test/nevus/0.png")])
         assert "0.7.0, in which other classes keep melanoma from" in answer["caution"]
+
+
+def test_models_that_balance_by_degrees_answer_and_resume_as_they_did(resumed):
+    now, then = resumed(folders.ranked_classes, "e0d119f4")
+    assert now == close(then)

@@ -28,9 +28,9 @@ def resumed(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
 
-    def resume(name):
-        folders.unpack(HERE / f"f74c9f73/{name}.tar.xz", tmp_path)
-        then = json.loads((HERE / f"f74c9f73/{name}.json").read_text())
+    def resume(name, version="f74c9f73"):
+        folders.unpack(HERE / f"{version}/{name}.tar.xz", tmp_path)
+        then = json.loads((HERE / f"{version}/{name}.json").read_text())
         return getattr(image_runs, name)(True), then
 
     return resume
@@ -42,9 +42,16 @@ def test_fed_train_resumes_with_the_placeholders_that_it_began_with(resumed):
     assert (len(read_images("data", rules=5)), len(read_images("data"))) == (50, 40)
 
 
+def test_fed_train_resumes_by_the_sixth_rules(resumed):
+    now, then = resumed("fed_by_sixth_rules", "e0d119f4")
+    assert now == pytest.approx(then, rel=1e-4, abs=1e-6)
+    assert len(read_images("data", rules=6)) == 40
+
+
+@pytest.mark.parametrize(("rules", "version"), [("fifth", "f74c9f73"), ("sixth", "e0d119f4")])
 @pytest.mark.filterwarnings("ignore:.*checkpoint")  # it was stopped while saving, and saves often
-def test_a_fine_tuning_of_skin_resumes_on_the_same_images(resumed):
-    now, then = resumed("skin_by_fifth_rules")
+def test_a_fine_tuning_of_skin_resumes_on_the_same_images(resumed, rules, version):
+    now, then = resumed(f"skin_by_{rules}_rules", version)
     assert now == then
     assert now["steps"][0] > 1
 
