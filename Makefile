@@ -74,7 +74,7 @@ test-oldest: ## tutorials, frameworks and splits on the oldest versions allowed;
 	$(TEST_ENV) $(OTHER_VENV)/bin/python -m pytest -r fEs $(VERSION_TESTS) $(ARGS)
 
 test-windows: $(READY) ## Windows' Python under Wine, alone and with Linux; sets up 3 GB in build/wine
-	PYTHON=$(abspath $(BIN))/python tools/wine.sh $(WINE) env $(PYTEST) -r fEs tests/windows $(ARGS)
+	PYTHON=$(abspath $(BIN))/python tools/wine.sh $(WINE) env $(PYTEST) -r fEs --timeout 7200 tests/windows $(ARGS)
 
 unit: $(READY) ## the fast tests and the doctests
 	$(PYTEST) $(SHARED) -m "not slow and not distributed and not device" $(DOCTESTS) tests src
