@@ -14,6 +14,8 @@ import sys
 from collections.abc import Callable
 from typing import Any, ParamSpec, TypeVar
 
+from thinwire._base import log
+
 __all__ = ["LastingStream", "Observer", "tell"]
 
 P = ParamSpec("P")
@@ -22,6 +24,7 @@ T = TypeVar("T")
 
 def tell(text: str) -> None:
     """Print a line on the error stream, or nothing where there is none any more."""
+    log.said(text)
     LastingStream().write(f"thinwire: {text}\n")
 
 
@@ -51,6 +54,7 @@ class Observer:
             return call(*args, **kwargs)
         except Exception as error:
             self.failed = True
+            log.survived(self._what, error)
             reason = str(error) or type(error).__name__
             tell(f"{self._what} failed, but training continues: {reason}")
             return None

@@ -59,7 +59,7 @@ _LIGHTNING = "lightning.pytorch"
 _NETWORK = "to prepare the network of a process group that spans hosts"
 _CHILDREN = "to notice child processes, until the method has begun"
 _BATCH = "to say which batch several visible GPUs would give"
-_ANSWERS = "to pass the user's answers on to local joiners"
+_ANSWERS = "to pass the user's answers on to local joiners, and to keep them out of the log"
 _STEP_WRITES = "to notice an evaluation's step that writes to a file"
 _ELSEWHERE = "to reach a training in another process"
 

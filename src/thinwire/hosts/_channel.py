@@ -9,14 +9,16 @@ import contextlib
 import select
 import ssl
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar
 
 import msgspec
 
+from thinwire._base import log
+from thinwire._base.log.file import Record
 from thinwire._base.printing import printable
 from thinwire.errors import ThinwireError
-from thinwire.hosts._messages import Alive, End, Message, Note, Offer
+from thinwire.hosts._messages import Alive, End, Logged, Message, Note, Offer
 
 M = TypeVar("M", bound=Message)
 
@@ -92,6 +94,12 @@ class Channel:
         text = msgspec.json.encode(message)
         self.write(len(text).to_bytes(4) + text)
 
+    def send_log(self, records: Iterable[Record]) -> None:
+        """Give the first host records of this host's log, if it is still there."""
+        with contextlib.suppress(EndedError):
+            for record in records:
+                self.send(Logged(level=record.level, text=record.text))
+
     def write(self, data: bytes) -> None:
         """Send bare bytes. Blocks while the connection's buffers are full."""
         view, moved = memoryview(data), time.monotonic()
@@ -106,6 +114,11 @@ class Channel:
 
     def poll(self) -> Message | None:
         """The next message if it has arrived. `End` is raised as an `EndedError`."""
+        while isinstance(message := self._next(), Logged):
+            log.received(self.peer, Record(message.level, message.text))
+        return message
+
+    def _next(self) -> Message | None:
         while len(self._received) < (end := 4 + int.from_bytes(self._received[:4])):
             if end > MAX_MESSAGE:
                 raise EndedError(f"{self.peer} sent a message of more than {MAX_MESSAGE} bytes")
@@ -159,6 +172,15 @@ class Channel:
         self.patience = min(self.patience, 1.0)
         with contextlib.suppress(EndedError):
             self.send(End(reason=reason, may_return=may_return))
+
+    def await_close(self, seconds: float) -> None:
+        """Take the other side's last records, until it closes or for so long. Then close."""
+        until = time.monotonic() + seconds
+        with contextlib.suppress(EndedError):
+            while time.monotonic() < until:
+                select.select([self.socket], [], [], 0.02)
+                self.poll()
+        self.close()
 
     def close(self, linger: float = 0.0) -> None:
         """Close, after waiting so many seconds at most for the other side to do so.

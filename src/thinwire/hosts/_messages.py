@@ -15,7 +15,7 @@ A joiner that comes before a shared script trains gets an early Offer and an ear
 A program under `share` may train several times, in other processes. Each training has a number,
 and the program's own has 0. After a Done with `has_next`, the joiner calls again with a Hello.
 
-Either side may send End in place of any message.
+Either side may send End in place of any message. A joiner may send Logged before any message.
 """
 
 from __future__ import annotations
@@ -213,6 +213,13 @@ class Note(_Message, kw_only=True, frozen=True):
     text: str
 
 
+class Logged(_Message, kw_only=True, frozen=True):
+    """A record of the joiner's log, for that of the first host. The level is one of `logging`."""
+
+    level: Annotated[int, msgspec.Meta(ge=10, le=50, multiple_of=10)]
+    text: str
+
+
 class Alive(_Message, kw_only=True, frozen=True):
     """A sign of life."""
 
@@ -242,4 +249,6 @@ class End(_Message, kw_only=True, frozen=True):
     may_return: bool = False
 
 
-Message = Hello | Offer | Wanted | Ready | Start | Help | Invite | Note | Alive | Done | End
+Message = (
+    Hello | Offer | Wanted | Ready | Start | Help | Invite | Note | Logged | Alive | Done | End
+)

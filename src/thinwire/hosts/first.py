@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from thinwire._base import log
 from thinwire._base.printing import say
 from thinwire._base.system.awake import staying_awake
 from thinwire._base.system.sockets import keep_alive
@@ -40,6 +41,7 @@ from thinwire.hosts._ranks.ranks import (
 )
 from thinwire.hosts._ranks.tunnel import LOOPBACK, loopback_address, relay
 from thinwire.hosts._ranks.watch import TRUST, Watch, describe_start, telling
+from thinwire.hosts._version import code_version
 from thinwire.run.program import Program
 from thinwire.wire._address import is_loopback
 from thinwire.wire._invitations.address import Address
@@ -98,6 +100,7 @@ def host_run(request: Hosting) -> None:
     list_files = partial(_list_files, request, options)
     bundle = list_files()
     own = readiness(request.processes)
+    log.start("run", code_version(), say)
     with contextlib.ExitStack() as stack:
         stack.enter_context(staying_awake())
         listen = request.listen if request.hosts > 1 else Address("127.0.0.1", 0)
@@ -108,7 +111,7 @@ def host_run(request: Hosting) -> None:
         ports = rank_ports(
             None if listen and not listen.port else lobby.address.port, own.processes
         )
-        with telling(joiners.channels, lobby.name):
+        with telling(joiners.channels, lobby.name, is_first=True):
             if request.hosts > 1:
                 say("\n".join(_directions(request, bundle, lobby, ports)))
                 lobby.open(joiners)
@@ -359,4 +362,5 @@ class _Joiners:
         for channel, start in zip(channels, starts[1:], strict=True):
             channel.send(start)
         say(describe_start(starts[0]))
+        log.note(describe_start(starts[0]))
         return starts[0]

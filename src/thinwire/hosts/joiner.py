@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
+from thinwire._base import log
 from thinwire._base.printing import say
 from thinwire._base.system.awake import staying_awake
 from thinwire._base.system.sockets import keep_alive
@@ -28,6 +29,7 @@ from thinwire.hosts._ranks.tunnel import Tunnel
 from thinwire.hosts._ranks.watch import TRUST, Watch, describe_start, telling
 from thinwire.hosts._share.command import outside_command, without_python
 from thinwire.hosts._share.helping import help_run
+from thinwire.hosts._version import code_version
 from thinwire.run.program import Program
 from thinwire.wire._address import source_address
 from thinwire.wire._invitations.invitation import Invitation, Kind
@@ -89,6 +91,7 @@ def join_run(request: Joining) -> None:
 
 
 def _join_once(request: Joining, name: str, invitation: Invitation) -> None:
+    log.start("join", code_version(), say)
     enter = partial(Entrance, invitation, name, request.script, request.yes, request.patience)
     with staying_awake():
         if invitation.kind is Kind.SHARE:
@@ -111,6 +114,7 @@ def _run_ranks(entrance: Entrance, ready: Ready, name: str) -> None:
     processes = ready.processes
     with contextlib.ExitStack() as stack, telling(lambda: [channel], start.names[start.host]):
         say(describe_start(start))
+        log.note(describe_start(start))
         keep_alive(channel.socket, lasting(start.silence))
         call_store = partial(_call_store, invitation, address, start.silence)
         tunnel = Tunnel(call_store, expected=2 * processes)  # torch may clone its store

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from thinwire._base import log
 from thinwire._base.patching import patch
 from thinwire._base.printing import say
 from thinwire._base.system.awake import staying_awake
@@ -32,6 +33,7 @@ from thinwire.hosts._share.children import Children
 from thinwire.hosts._share.command import is_thinwire, outside_command, without_python
 from thinwire.hosts._share.local import describe_devices
 from thinwire.hosts._share.training import Inviting as Inviting
+from thinwire.hosts._version import code_version
 from thinwire.run._tracebacks import hide_own_frames
 from thinwire.run.program import Program
 from thinwire.share._settings import Sharing, parse_parts
@@ -81,6 +83,8 @@ def prepare_sharing(request: Inviting) -> Callable[[], None]:
         warnings = check_at_start(request.command, request.send)
         for warning in [] if words else warnings:  # no joiner gets a shell script
             say(warning)  # before anybody can join
+    log.start("share", code_version(), say)
+    request = replace(request, log_file=log.path())
     return _SharedRun(request, request.lobby(), _Outside(words=words) if words else None).begin
 
 
@@ -89,6 +93,7 @@ def go_on_after_exec() -> None:
     file = Path(sys.argv[1])
     request, keys, descriptor, count, outside = pickle.loads(file.read_bytes())
     file.unlink()
+    log.attach(request.log_file, "share", say)
     sock = socket.socket(fileno=descriptor)
     sock.set_inheritable(False)
     lobby = request.lobby((keys, sock))
@@ -145,6 +150,8 @@ class _SharedRun:
                     sys.exit(self._run_outside(self._outside))
         except BaseException as error:
             failure = error
+            if isinstance(error, Exception):
+                log.failed("the script", error)
             if isinstance(error, ThinwireError):
                 say(f"error: {error}")
                 raise SystemExit(error.exit_code) from None

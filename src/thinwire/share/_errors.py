@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from thinwire._base import log
+from thinwire._base.log.quoting import chain_of
 from thinwire._base.observing import one_line
 
 
@@ -54,3 +56,17 @@ class RepeatError(Exception):
 
 class DoubtError(Exception):
     """This batch tells apart two weightings that all earlier checks have found equal."""
+
+
+def log_error(what: str, error: BaseException, may_fail: bool = False) -> None:
+    """Log what a handler of all errors has caught. `may_fail` is for a trial.
+
+    The package's own classes are no failures, but findings, unless another error has led to them.
+    """
+    is_foreign = [not type(x).__module__.startswith("thinwire.share.") for x in chain_of(error)]
+    if is_foreign[0] and not may_fail:
+        log.survived(what, error)
+    elif any(is_foreign):
+        log.tolerated(what, error)
+    else:
+        log.said(f"{what} has ended with {one_line(error).removesuffix(': ')}")

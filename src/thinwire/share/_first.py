@@ -19,6 +19,7 @@ from thinwire._base.observing import one_line
 from thinwire._base.patching import patch
 from thinwire.errors import InputError
 from thinwire.share import _time
+from thinwire.share._errors import log_error
 from thinwire.share._record import Unshared
 from thinwire.share._report import Outcome
 from thinwire.share._settings import Sharing
@@ -223,6 +224,7 @@ class FirstHost:
             with contextlib.chdir(self._folder):
                 report = f"report: {outcome.write(claim_folder(self._settings.out, 'share'))}"
         except Exception as failure:  # the exit code is the script's
+            log_error("writing the report", failure)
             reason = failure if isinstance(failure, InputError) else one_line(failure)
             report = f"no report was written: {reason}"
         pool.say(outcome.record.summary)

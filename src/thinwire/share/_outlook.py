@@ -21,7 +21,7 @@ from thinwire._base.patching import Patch, patch
 from thinwire.share import _time
 from thinwire.share._dealing.precision import Load, trains_adapters
 from thinwire.share._dealing.turns import HORIZON, CallTimes, deal_cycle, deal_window
-from thinwire.share._errors import UndividableError
+from thinwire.share._errors import UndividableError, log_error
 from thinwire.share._gaps import Gaps
 from thinwire.share._pool.pool import Pool
 from thinwire.share._script.devices import Moment, finished
@@ -304,7 +304,8 @@ class Outlook:
             yield
         except UndividableError as error:
             model.obstacle = ". ".join(filter(None, [str(error), error.advice]))
-        except Exception:  # a model that can't be read gets its line from the strategies
+        except Exception as error:  # a model that can't be read gets its line from the strategies
+            log_error("the outlook", error)
             self._is_over = True
         self._own_seconds += _time.now() - began
 

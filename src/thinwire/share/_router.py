@@ -15,11 +15,13 @@ import torch
 from torch import nn
 from torch.compiler import is_dynamo_compiling
 
+from thinwire._base import log
 from thinwire._base.torch_internals import next_node_number, node_number
 from thinwire.share._calls.graph import Edge, MarkedCall, walk
 from thinwire.share._calls.replay import Replays
 from thinwire.share._calls.way import BackwardPass, Call, Event, Surroundings
 from thinwire.share._dealing.timeline import joined
+from thinwire.share._errors import log_error
 from thinwire.share._gaps import Gaps
 from thinwire.share._nap import Nap, copy_of
 from thinwire.share._pool.pool import Pool
@@ -97,7 +99,7 @@ class Router:
         """At the script's end, which may have come by an error of the GPU."""
         self._surroundings.reads.close()
         for ways in self._all_ways():
-            with contextlib.suppress(Exception):
+            with log.surviving("ending the last passes"):
                 ways.notice(Event.ENDED)
 
     def prospect_of(self, module: nn.Module) -> Prospect:
@@ -166,6 +168,7 @@ class Router:
                 with self._pool.clock.checking():  # a loss, like the checks
                     self._models[id(module)] = ModelWays(self._surroundings, State({"": module}))
             except Exception as error:
+                log_error("reading the model", error)
                 self._pool.keep_alone(model_name(module), error)
             self._is_asleep = False
             self._nap.end()
@@ -187,6 +190,7 @@ class Router:
             ways.notice(Event.NEW_LAYERS)
             self._models[id(module)] = ModelWays(self._surroundings, state)
         except Exception as error:
+            log_error("reading the model", error)
             workload.refuse(error)
         return None
 

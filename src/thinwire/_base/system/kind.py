@@ -65,3 +65,8 @@ def in_forked_children(action: Callable[[], None]) -> None:
     """Call `action` at the start of each process that is forked from this one."""
     if not WINDOWS:
         os.register_at_fork(after_in_child=action)
+
+
+def describe_system() -> str:
+    """The operating system and the processor, for a bug report."""
+    return f"{platform.system()} {platform.release()} {platform.machine()}, {os.cpu_count()} cores"

@@ -20,6 +20,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from thinwire._base import log
 from thinwire._base.observing import one_line
 from thinwire._base.printing import say
 from thinwire._base.system.signals import describe_exit
@@ -110,6 +111,8 @@ class FileList:
                 self._announce(self._bundle)
                 self.listed.set()
         except Exception as error:
+            if not isinstance(error, InputError):
+                log.survived("listing the files", error)
             reason = str(error) if isinstance(error, InputError) else one_line(error)
             self._failure = f"the files can't be sent: {reason}"
             self._tell(

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Protocol
 
+from thinwire._base import log
 from thinwire._base.observing import one_line
 from thinwire._base.printing import say
 from thinwire._base.system.sockets import FIREWALL_NOTE, keep_alive
@@ -171,6 +172,8 @@ class Lobby:
         except Exception as error:
             reason = str(error) if isinstance(error, ThinwireError) else one_line(error)
             if not self.closed.is_set():
+                if not isinstance(error, ThinwireError):
+                    log.survived(f"admitting {channel.peer}", error)
                 outcome = "is not paired" if purpose == Purpose.PAIR else "has not joined"
                 say(f"{channel.peer} {outcome}: {reason}")
             channel.end(reason)

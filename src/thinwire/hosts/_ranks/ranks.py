@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
+from thinwire._base import log
 from thinwire._base.cores import num_cores
 from thinwire._base.files import write_whole
 from thinwire._base.system.processes import ProcessTree, end_trees
@@ -21,7 +22,13 @@ from thinwire.errors import InputError
 from thinwire.hosts._cards import card_names
 from thinwire.hosts._messages import MAX_PROCESSES, Ready, Start
 from thinwire.hosts._ranks.tunnel import LOOPBACK
-from thinwire.run._unedited.failure import ERROR_FILE, LOST_FILE, STARTED_FILE, read_failure
+from thinwire.run._unedited.failure import (
+    ERROR_FILE,
+    LOG_FILE,
+    LOST_FILE,
+    STARTED_FILE,
+    read_failure,
+)
 from thinwire.wire._address import host_id
 from thinwire.wire.keys import TOKEN, TOKEN_FILE, Keys
 
@@ -177,6 +184,7 @@ class Ranks:
                     ERROR_FILE: str(self._error_file(index)),
                     STARTED_FILE: str(self._started),
                     LOST_FILE: str(self._lost),
+                    LOG_FILE: log.path(),
                 }
                 self._trees.append(ProcessTree(command, env=variables, cwd=placement.folder))
         except BaseException:

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from types import FrameType
 
+from thinwire._base import log
 from thinwire._base.interrupts import handling
 from thinwire._base.system.signals import unignored_endings
 from thinwire.errors import ThinwireError
@@ -41,7 +42,9 @@ class _Terminated(KeyboardInterrupt):
 
 
 @contextlib.contextmanager
-def telling(channels: Callable[[], Sequence[Channel]], own: str) -> Iterator[None]:
+def telling(
+    channels: Callable[[], Sequence[Channel]], own: str, is_first: bool = False
+) -> Iterator[None]:
     """Whatever ends the block early is told to the other hosts, with this host's name."""
 
     def stop(number: int, _: FrameType | None) -> None:
@@ -55,7 +58,14 @@ def telling(channels: Callable[[], Sequence[Channel]], own: str) -> Iterator[Non
             reason = f"{own} was stopped by {error if isinstance(error, _Terminated) else 'Ctrl-C'}"
         else:
             reason = str(error) if isinstance(error, ThinwireError) else f"{own} failed: {error!r}"
+        if isinstance(error, Exception) and not isinstance(error, ThinwireError):
+            log.failed("the launcher", error)
+        records = log.follow()
+        log.said(reason)
         for channel in channels():
+            if not is_first:
+                channel.patience = min(channel.patience, 1.0)
+                channel.send_log(records)
             channel.end(reason, may_return=isinstance(error, KeyboardInterrupt | LeftError))
         raise
 
@@ -102,6 +112,7 @@ class Watch:
     def _go_on_alone(self, loss: EndedError) -> None:
         """Only the ranks know whether they still need the others. If so, they save and fail."""
         self._ranks.tell_loss(str(loss))
+        log.said(str(loss))
         for channel in self._channels:
             channel.end(str(loss))
         self._say(f"{loss}\nthis machine finishes alone if the training is over, or else saves")
@@ -117,7 +128,11 @@ class Watch:
             for channel in list(self._running):  # one that is done may leave
                 self._listen(channel)
             self._check_ranks()
-            if not self._is_first and not reported and self._ranks.done:
+            are_done = self._ranks.done
+            records = log.follow()
+            if not self._is_first:
+                self._channels[0].send_log(records)
+            if not self._is_first and not reported and are_done:
                 self._channels[0].send(Done())
                 reported = True
                 self._say("this machine has done its part, and may leave")
@@ -125,6 +140,7 @@ class Watch:
                 signed = time.monotonic()
                 self._send_all(Alive())
             time.sleep(_TURN)
+        log.follow()
         if self._is_first:
             self._send_all(Done())
 
@@ -162,6 +178,7 @@ class Watch:
 
     def _notify(self, text: str, concerned: Channel | None = None) -> None:
         self._say(text)
+        log.said(text)
         for channel in self._running if self._is_first else ():
             if channel is not concerned and channel not in self._silent:
                 channel.send(Note(text=text))

@@ -14,6 +14,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+from thinwire._base import log
 from thinwire._base.patching import patch
 from thinwire._base.printing import say
 
@@ -45,7 +46,7 @@ class Answers:
         except EOFError:
             answers.append(None)
             raise
-        answers.append(answer)
+        answers.append(log.hide(answer))
         return answer
 
 
@@ -86,7 +87,7 @@ class Questions:
         if answers := self._by_prompt.get(prompt):
             if (answer := answers.pop(0)) is None:
                 raise EOFError("EOF when reading a line")
-            return answer
+            return log.hide(answer)
         self._unanswered.append(prompt)
         if len(self._unanswered) > _MAX_UNANSWERED:
             raise EOFError("no answer")

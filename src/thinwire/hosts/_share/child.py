@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from thinwire._base import log
 from thinwire._base.printing import relay_lines, say
 from thinwire._base.system.pipes import receive_socket
 from thinwire._base.system.processes import in_forked_children
@@ -68,6 +69,7 @@ def _prepare(folder: Folder) -> None:
     request, stream = folder.read("request")
     if stream is None or stream != error_stream():  # a GUI keeps its training's output to itself
         relay_lines(folder.tell)
+    log.attach(request.log_file, name, say)
     _Child(folder, replace(request, command=short_command(words)))
 
 
@@ -127,6 +129,8 @@ class _Child:
         if os.getpid() != self._pid or self._lobby is None:
             return
         error = getattr(sys, "last_value", None)
+        if isinstance(error, Exception):
+            log.failed("the script", error)
         self._training.stop(error, is_only=False)
         self._lobby.pause()
         has_parent = False

@@ -15,6 +15,7 @@ from typing import Literal, NoReturn
 
 import msgspec
 
+from thinwire._base import log
 from thinwire._base.collecting import long_lived
 from thinwire._base.files import write_whole
 from thinwire._base.importing import when_imported
@@ -54,6 +55,7 @@ class Assignment(msgspec.Struct, kw_only=True, frozen=True):
         hidden: The paths that it is not to see there.
         is_second_try: Whether a first try there has failed, so that databases are copied.
         handles: Those of the memory that it shares with the first host.
+        log_file: The launcher's log, which is the first host's for a local joiner.
     """
 
     invitation: str
@@ -68,6 +70,7 @@ class Assignment(msgspec.Struct, kw_only=True, frozen=True):
     hidden: list[str] = []
     is_second_try: bool = False
     handles: Handles | None = None
+    log_file: str = msgspec.field(default_factory=log.path)
 
 
 class Outcome(msgspec.Struct, frozen=True):
@@ -135,6 +138,7 @@ class _Helper:
 
     def run(self) -> NoReturn:
         task = self._task
+        log.attach(task.log_file, task.name)
         hide_gpus_if_on_cpu()
         if task.is_local:
             leave_files_alone(self._notes, task.hidden, copies_databases=task.is_second_try)
@@ -162,12 +166,13 @@ class _Helper:
                         _load_optimizers()
                         _load_engine()
                     self._await_release()
-                joiner.stop_at(self._places, is_early=not (self._notes / RELEASED).exists())
+                joiner.stop_at(self._places, is_early=not self._is_released())
                 program.take_over()
         except BaseException as error:
             if os.getpid() != self._pid:
                 raise
             if not isinstance(error, SystemExit):
+                self._log(error)
                 hide_own_frames(error)
                 sys.excepthook(type(error), error, error.__traceback__)
                 reason = f"failed with {one_line(error)[:2000]}{self._place(error)}"
@@ -178,6 +183,18 @@ class _Helper:
             reason += f". {questions.explanation}"
         verb = "has left" if (self._notes / CONNECTED).exists() else "could not start"
         self._end(Outcome("failed", f"{task.name} {verb}: {program.name} {reason}", advice))
+
+    def _log(self, error: BaseException) -> None:
+        """A local joiner gets a second try, and an early start may only lack some files."""
+        log.note_environment()
+        is_last_try = self._task.is_second_try or not self._task.is_local
+        if is_last_try and self._is_released():
+            log.survived("the script", error)
+        else:
+            log.tolerated("a first start of the script", error)
+
+    def _is_released(self) -> bool:
+        return (self._notes / RELEASED).exists()
 
     def _place(self, error: BaseException) -> str:
         """The innermost line of the user's own files. The first host doesn't see the traceback."""
@@ -207,7 +224,7 @@ class _Helper:
 
     def _await_release(self) -> None:
         """Until the first host trains, and all files are here."""
-        while not (self._notes / RELEASED).exists():
+        while not self._is_released():
             time.sleep(0.02)
 
     def _places(self) -> list[Place]:

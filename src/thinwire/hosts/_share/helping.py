@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from thinwire._base import log
 from thinwire._base.files import write_whole
 from thinwire._base.printing import printable, say
 from thinwire._base.system.processes import ProcessTree
@@ -254,12 +256,23 @@ class _Helping:
         assert script is not None
         self.is_cut = False
         while (code := script.tree.wait(0.02)) is None:
-            if self._is_done():
+            is_done = self._is_done()
+            self._send_log()
+            if is_done:
                 self._entrance.channel.close()  # the first host's end waits for that
                 script.tree.wait(_LAST_WORDS * (script.notes / CONNECTED).exists())
                 return
         script.tree.kill()
+        if not self.is_cut:  # or `telling` does, if the first host is still there
+            self._send_log()
         self._conclude(script.notes, code, name)
+
+    def _send_log(self) -> None:
+        """Only a traceback is worth a new connection."""
+        records = log.follow()
+        if not self.is_cut or any(record.level > logging.INFO for record in records):
+            for channel in self._listeners():
+                channel.send_log(records)
 
     def _is_done(self) -> bool:
         try:

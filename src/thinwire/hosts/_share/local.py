@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import sys
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, BinaryIO
 
+from thinwire._base import log
 from thinwire._base.printing import say
 from thinwire.hosts._cards import VISIBLE, Device, claim_card, hide_gpus_if_on_cpu, visible_card
 from thinwire.hosts._files.listing import counted
@@ -98,7 +98,7 @@ class LocalDevices:
         """At the first training pass, say what this PC's further GPUs mean for it."""
         baseline = self._baseline
         self._baseline = None  # it may hold a trainer, with its model
-        with contextlib.suppress(Exception):  # advice may not cost the training
+        with log.surviving("the advice on devices"):  # advice may not cost the training
             if not self._devices:
                 self._note_cards()
             elif baseline is not None and (line := baseline.finish()):

@@ -16,6 +16,7 @@ from typing import IO
 
 import msgspec
 
+from thinwire._base import log
 from thinwire._base.printing import say
 from thinwire._base.system.signals import describe_exit
 from thinwire._version import __version__
@@ -215,6 +216,8 @@ class _LocalJoiner:
         allowance = DiskAllowance(script.notes)
         while script.tree.process.poll() is None and not self._stopped.wait(_LOOK_EVERY):
             self._check_disk(allowance)
+            log.follow()
+        log.follow()
 
     def _prepare_restart(self, script: Script) -> bool:
         """Judge why the process has ended. False if the run is over. Raises a `_FailedError`."""
@@ -229,6 +232,7 @@ class _LocalJoiner:
             if outcome.kind == "over":
                 return False
             reason = ". ".join(filter(None, [outcome.reason, outcome.advice]))
+        log.said(reason)
         self._check_disk(DiskAllowance(script.notes))  # a full disk may show as any error
         if has_worked and not has_outcome and self._restarts.allow(script.notes):
             say(f"thinwire: {reason}. Starting it again")

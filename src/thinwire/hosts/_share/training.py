@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from thinwire._base import log
 from thinwire._base.began import seconds_since_import
 from thinwire._base.importing import when_imported
 from thinwire._base.printing import say
@@ -57,12 +58,14 @@ class Inviting:
         settings: How the training is shared.
         coded: Whether the hosts compute coded parts.
         devices: Those of `--devices`, the script's first.
+        log_file: The host's log, for the other processes that may train.
     """
 
     command: Sequence[str]
     settings: Sharing
     coded: bool = False
     devices: Sequence[Device] = ()
+    log_file: str = ""
     send: Sequence[str] | None = ()
     listen: Address | None = None
     addresses: Sequence[str] = ()
@@ -157,6 +160,7 @@ class Training:
 
         With `starts_early`, joiners that come before the training may begin with their scripts.
         """
+        log.hide_answers()
         self.local.take_own()
         keep_accelerate_here()
         self._first.__enter__()
@@ -182,6 +186,7 @@ class Training:
         """Have the engine conclude. With `is_only`, it also says if nothing has trained."""
         self._is_quiet = self._is_refused or not (self.trains or is_only)
         self._files.close()
+        log.follow()  # a local joiner's last error is named before the summary
         if not self._is_refused:
             self._first.__exit__(error and type(error), error, None)
 
@@ -222,7 +227,7 @@ class Training:
                 if not self._attend(channel, hello):
                     return
             channel.send(self._farewell if self._over.is_set() else Done(has_next=True))
-            channel.close(linger=_TURN)
+            channel.await_close(_TURN)
         except ThinwireError as error:
             if not isinstance(error, LostError):
                 self._on_departure(channel, hello, error)
@@ -366,6 +371,7 @@ class Training:
         except LostError:
             return False  # the training has connections of its own, and tells of their loss
         except EndedError as error:
+            log.said(str(error))
             say(str(error))
             self._on_departure(channel, hello, error)
             return False

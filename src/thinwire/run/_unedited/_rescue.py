@@ -21,6 +21,7 @@ from typing import Any, NoReturn
 import torch
 from torch import nn
 
+from thinwire._base import log
 from thinwire._base.observing import one_line, tell
 from thinwire.errors import (
     DeadlineError,
@@ -103,6 +104,7 @@ class Rescue:
         except Exception as error:
             if not self._follows_from_loss(error):
                 raise
+            log.tolerated("the method's end", error)
             self.outlived = True
             tell(f"the script has run to its end on this host, although {error}")
 
@@ -198,6 +200,7 @@ def save_weights(model: Any, path: Path) -> str:
             torch.save(weights, path)
             line = f'model.load_state_dict(torch.load("{path.name}", map_location="cpu"))'
     except Exception as error:
+        log.survived("saving the weights", error)
         return f"the weights of {kind} couldn't be saved in {path}: {one_line(error)}"
     return (
         f"the script can't go on without the lost rank, so the weights of {kind} are saved in "

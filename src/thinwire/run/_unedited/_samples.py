@@ -6,7 +6,6 @@ each host brings its own samples. A proof needs the same sample, bit for bit, on
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import hashlib
 import random
@@ -21,6 +20,7 @@ import numpy as np
 import torch
 from torch.utils.data import ConcatDataset, Subset
 
+from thinwire._base import log
 from thinwire.loop.interface import Generators
 
 _LABEL = re.compile(r"(.*_)?(labels?|targets?|tags?|class|category|y)(_ids?|_idx)?")
@@ -62,7 +62,7 @@ def read_rows(dataset: Any, length: int, count: int, collate: Any = None) -> lis
     until = time.monotonic() + _SECONDS
     generators = Generators()
     # What fails here either fails in the training too, or needs a loader's worker.
-    with generators.at(generators.states()), contextlib.suppress(Exception):
+    with generators.at(generators.states()), log.tolerating("reading a sample"):
         twin = _twin(dataset)
         collate = _twin(collate)
         for place in random.Random(0).sample(range(length), min(count, length)):
@@ -93,7 +93,7 @@ def _twin(dataset: Any) -> Any:
 
 
 def _collated(collate: Any, sample: Any) -> tuple[int, ...]:
-    with contextlib.suppress(Exception):  # it may need several samples
+    with log.tolerating("reading a sample"):  # it may need several samples
         batch = collate([copy.deepcopy(sample)])  # it may take the label out
         if isinstance(batch, Mapping):
             batch = {key: batch[key] for key in batch if _LABEL.fullmatch(str(key))}

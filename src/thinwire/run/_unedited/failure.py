@@ -7,6 +7,7 @@ import os
 import time
 from pathlib import Path
 
+from thinwire._base import log
 from thinwire._base.files import write_whole
 from thinwire._base.observing import one_line
 from thinwire.errors import ThinwireError
@@ -20,15 +21,26 @@ end its ranks for a lost joiner."""
 LOST_FILE = "THINWIRE_LOST_FILE"
 """Names a file in which that launcher says what has happened to a joiner."""
 
+LOG_FILE = "THINWIRE_LOG_FILE"
+"""Names that launcher's log."""
+
 _HEAD_START = 0.5
 """Seconds that a rank waits first. If its error only follows from another rank's end, the
 launchers learn of that cause meanwhile."""
+
+
+def attach_log() -> None:
+    """Write to the launcher's log, if this rank has such a launcher."""
+    if name := os.environ.get(LOG_FILE):
+        log.attach(name, f"rank {os.environ.get('RANK')}")
+        log.hide_answers()
 
 
 def tell_launcher(error: BaseException) -> None:
     """Leave the error where the launcher looks. Call it before the other ranks are told. Blocks."""
     if not isinstance(error, Exception) or not (file := os.environ.pop(ERROR_FILE, "")):
         return
+    log.failed("the script", error)
     time.sleep(_HEAD_START)
     own = isinstance(error, ThinwireError)
     text = f"{error.exit_code} {error}" if own else f"1 {one_line(error)}"

@@ -21,6 +21,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from thinwire._base import log
 from thinwire._base.observing import tell
 from thinwire._base.patching import patch, substitute
 from thinwire.errors import InputError, ThinwireError
@@ -49,7 +50,7 @@ from thinwire.run._unedited.children import (
     refuse_group,
     this_program,
 )
-from thinwire.run._unedited.failure import tell_launcher
+from thinwire.run._unedited.failure import attach_log, tell_launcher
 from thinwire.run.program import Program
 from thinwire.run.settings import MethodSpec
 from thinwire.split.unedited import (
@@ -192,6 +193,7 @@ class _Watch:
         handover: Handover,
         is_child: bool = False,
     ):
+        attach_log()
         self._program, self._request, self._handover = program, request, handover
         self._spec = MethodSpec.parse(request.method or "auto")
         self.started, self._steps, self._pid = False, 0, os.getpid()
@@ -231,6 +233,8 @@ class _Watch:
 
     def on_start(self, model: nn.Module) -> None:
         """See `Launch`."""
+        if not self.started:
+            log.note_environment()
         leads_host = local_rank(rank()) == 0
         if not self.started and leads_host and size() > 1 and not self._request.quiet:
             tell(f"{self._program.name} trains with {self._label(model)} on {size()} ranks")

@@ -21,7 +21,7 @@ from thinwire.share._calls.graph import DOUBLE, INNER, INSPECTED, RETURN_IT, Mar
 from thinwire.share._calls.task import autocast_type
 from thinwire.share._calls.way import BackwardPass, Call, Event, Forward, Surroundings
 from thinwire.share._dealing.timeline import EndedPass
-from thinwire.share._errors import UndividableError
+from thinwire.share._errors import UndividableError, log_error
 from thinwire.share._pool.replicas import Replicas
 from thinwire.share._pool.workload import OnAlone, Workload
 from thinwire.share._script.devices import Moment, finished
@@ -100,6 +100,7 @@ class ByRows:
         try:
             splitter = self._splitter_for(call)
         except Exception as error:
+            log_error("reading a call's inputs", error)
             self._on_alone(error, False)
             return False
         self.latest = splitter
@@ -205,6 +206,7 @@ class ByRows:
             if not strategy.splitter.has_enough_rows(state, call.inputs):
                 return None
         except Exception as error:
+            log_error("preparing a split", error)
             return workload.refuse(error)
         return workload.run(strategy, state)
 

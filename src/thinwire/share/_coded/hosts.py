@@ -8,9 +8,11 @@ from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, Self
 
+from thinwire._base import log
 from thinwire._base.importing import when_imported
 from thinwire.errors import InputError
 from thinwire.share._coded.links import LAST_WORD, LINGER, Connections
+from thinwire.share._errors import log_error
 from thinwire.share._settings import Sharing
 from thinwire.share._transport.link import Link
 
@@ -72,8 +74,11 @@ class CodedFirstHost:
     def _on_call(self, model: Any, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         if self._training is None:
             from thinwire.share._coded.training import CodedTraining
+            from thinwire.share._script.adapters import weights_of
+            from thinwire.share._script.devices import describe_device
 
             self._on_training()
+            log.note_environment(describe_device(next(weights_of(model)).device))
             self._training = CodedTraining(self._connections, self._settings.num_awaited, self._say)
         self._training.before_call(model, args, kwargs)
         return call(*args, **kwargs)
@@ -133,8 +138,10 @@ class CodedJoiner:
         from thinwire._base.devices import choose_device
         from thinwire.coded import serve_coded
         from thinwire.share._coded.comm import WorkerComm
+        from thinwire.share._script.devices import describe_device
 
         device = choose_device("auto", 0)
+        log.note_environment(describe_device(device))
         # Decoding would amplify the rounding of TF32, which convolutions use by default.
         without_tf32 = partial(torch.backends.cudnn.flags, enabled=True, allow_tf32=False)
         while True:
@@ -145,6 +152,7 @@ class CodedJoiner:
                 with without_tf32() if device.type == "cuda" else nullcontext():
                     serve_coded(comm, device=device)
             except (RuntimeError, MemoryError) as error:
+                log_error("computing coded blocks", error)
                 reason = (
                     f"it can't compute its blocks on {device} ({type(error).__name__}: {error})"
                 )

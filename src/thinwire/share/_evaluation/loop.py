@@ -23,7 +23,7 @@ import torch
 
 from thinwire._base.patching import Patch, patch, substitute
 from thinwire.share import _time
-from thinwire.share._errors import UndividableError, describe_obstacle
+from thinwire.share._errors import UndividableError, describe_obstacle, log_error
 from thinwire.share._evaluation.ahead import ReadAhead, size_of
 from thinwire.share._evaluation.check import Reference
 from thinwire.share._evaluation.costs import Pace, Upkeep, refuse_large
@@ -255,6 +255,7 @@ class SharedLoop:
             with torch.inference_mode(False), torch.no_grad():
                 yield
         except Exception as error:
+            log_error("sharing an evaluation", error)
             self._stop()
             reason = describe_obstacle(error)
             name = self._replicas.name

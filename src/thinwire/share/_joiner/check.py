@@ -22,7 +22,7 @@ from thinwire.share._checking.noise import Judge, epsilon_of_model, moved_weight
 from thinwire.share._checking.probe import GradOutputs, Pass, probe, result_of
 from thinwire.share._checking.sketch import Sketch
 from thinwire.share._checking.terms import Plan, Result, Terms, Verdict
-from thinwire.share._errors import InconclusiveError, NotFiniteError, UndividableError
+from thinwire.share._errors import InconclusiveError, NotFiniteError, UndividableError, log_error
 from thinwire.share._joiner.trials import CutTrials, Trials, fitting_rows
 from thinwire.share._joiner.worker import Stages, Worker
 from thinwire.share._script.devices import finished, is_usable
@@ -186,7 +186,8 @@ def _cut_still_fits(worker: Worker, subject: Subject) -> bool:
             trials.spot_check(subject.plan.cut)
     except UndividableError:
         return False
-    except Exception:  # a model may not take so few rows
+    except Exception as error:  # a model may not take so few rows
+        log_error("a spot check", error, may_fail=True)
         if not is_usable(worker.device):
             raise
     return True

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from thinwire._base import log
 from thinwire._base.observing import one_line
 from thinwire.share import _time
 from thinwire.share._errors import (
@@ -20,6 +21,7 @@ from thinwire.share._errors import (
     NotFiniteError,
     SurpriseError,
     UndividableError,
+    log_error,
 )
 from thinwire.share._joiner.exchange import Answer, CancelledError, EffectsError, Exchange
 from thinwire.share._joiner.terminal import Terminal
@@ -102,7 +104,7 @@ class Session:
         """Compute with the script's modules, or its Trainer, until the run is over. Blocks."""
         self._trainer = trainer
         for module in modules:
-            with contextlib.suppress(Exception):  # one may be half built
+            with log.tolerating("reading a module"):  # one may be half built
                 if next(nn.Module.parameters(module), None) is not None:
                     self._modules.setdefault(structure_of(module), []).append(module)
         # The script stands still for good, and searching its objects would stop a pass for 0.4 s.
@@ -199,6 +201,7 @@ class Session:
         except LinkClosedError:
             raise
         except Exception as error:
+            log_error(f"request {message.request} ({type(message).__name__})", error)
             reply, content = _failure(error), []
             if not all(is_usable(worker.device) for worker in self._workers.values()):
                 self._terminal.say(f"this GPU can't go on after {one_line(error)[:300]}")
@@ -248,6 +251,7 @@ class Session:
             modules += free
         worker = self._workers[offer.model] = Worker(free[0], trainer)
         state = worker.state
+        log.note_environment(describe_device(state.device))
         forbid_spilling(state.device)
         digests = digests_of(state)
         accepted = Accepted(device=describe_device(state.device), tensors=list(digests))

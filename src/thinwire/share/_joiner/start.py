@@ -12,9 +12,11 @@ import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn, Self
 
+from thinwire._base import log
 from thinwire._base.importing import when_imported
 from thinwire._base.observing import one_line
 from thinwire._base.patching import patch
+from thinwire.share._errors import log_error
 from thinwire.share._joiner.place import Barrier, Place
 from thinwire.share._joiner.terminal import Bars
 from thinwire.share._memory.partner import Handles, Partner
@@ -112,6 +114,7 @@ class Joiner:
         try:
             is_wanted = self._session.wants(module)
         except Exception as error:
+            log_error("waiting for the first host", error)
             self._leave(one_line(error))
         return self._stay(module) if is_wanted else model(*args, **kwargs)
 
@@ -123,6 +126,8 @@ class Joiner:
             _stop_loader_workers()
             self._session.serve(modules, trainer)
         except BaseException as error:  # the script's own handlers must not see even Ctrl-C
+            if isinstance(error, Exception):
+                log_error("the joiner", error)
             self._leave(one_line(error))
         self._leave(None)
 
@@ -136,7 +141,7 @@ def _stop_loader_workers() -> None:
         return
 
     def stop(iterator: object) -> None:
-        with contextlib.suppress(Exception):  # one may be half built
+        with log.tolerating("stopping a loader's workers"):  # one may be half built
             find(STOP_WORKERS)(iterator)
 
     # torch keeps no list of them. It waits up to 5 s for each busy worker, hence the threads.

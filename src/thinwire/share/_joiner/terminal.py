@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from thinwire._base import log
 from thinwire._base.importing import when_imported
 from thinwire._base.observing import LastingStream
 from thinwire._base.patching import patch
@@ -43,11 +44,11 @@ class Bars:
     def erase(self) -> None:
         """End those of tqdm and of Rich. The state overwrites the line of any other."""
         for bar in list(getattr(getattr(sys.modules.get("tqdm"), "tqdm", None), "_instances", ())):
-            with contextlib.suppress(Exception):
+            with log.tolerating("ending a progress bar"):
                 bar.leave = False
                 bar.close()
         for display in reversed(self._displays):
-            with contextlib.suppress(Exception):
+            with log.tolerating("ending a progress bar"):
                 display.transient = True
                 display.stop()
 

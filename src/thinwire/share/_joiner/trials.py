@@ -12,7 +12,7 @@ from thinwire.share._checking.probe import GradOutputs, Outcome, Probe
 from thinwire.share._checking.sketch import Sketch
 from thinwire.share._checking.terms import Terms, WayPlan
 from thinwire.share._checking.veto import Veto, update_pins
-from thinwire.share._errors import InconclusiveError
+from thinwire.share._errors import InconclusiveError, log_error
 from thinwire.share._joiner.worker import Worker
 from thinwire.share._script.devices import is_out_of_memory, is_usable
 from thinwire.share._script.rows import Cut, single_rows, trial_parts
@@ -123,6 +123,7 @@ class CutTrials(abc.ABC, Generic[Outcome, WayPlan]):
                 batch = fitting_rows(cut, self.batch, terms.max_rows)
                 self._try(cut, batch, wholes.pop(cut, None) or self.probe_whole(batch, cut))
             except Exception as error:  # a wrong cut may fail in any way
+                log_error(f"the trial of split {position}", error, may_fail=True)
                 has_other_cause = isinstance(error, InconclusiveError) or is_out_of_memory(error)
                 if has_other_cause or not is_usable(self.worker.device):
                     raise
@@ -162,7 +163,8 @@ class CutTrials(abc.ABC, Generic[Outcome, WayPlan]):
     ) -> list[Probe[Outcome]]:
         try:
             trial = self._trial(cut, batch, whole, single_rows(cut.count(batch)))
-        except Exception:  # a model may not take a single row
+        except Exception as error:  # a model may not take a single row
+            log_error("a trial on single samples", error, may_fail=True)
             if not is_usable(self.state.device):
                 raise
             return []

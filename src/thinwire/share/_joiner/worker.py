@@ -13,12 +13,13 @@ from typing import Any, Protocol
 import torch
 from torch import nn
 
+from thinwire._base import log
 from thinwire._base.allocator import keep_freed_memory
 from thinwire._base.torch_internals import has_compiled, may_be_compiled, without_subclasses
 from thinwire.share import _time
 from thinwire.share._checking.consumption import guarding_consumables
 from thinwire.share._checking.deterministic import guarding_arrays
-from thinwire.share._errors import SurpriseError
+from thinwire.share._errors import SurpriseError, log_error
 from thinwire.share._joiner.exchange import Answer, EffectsError, Exchange
 from thinwire.share._memory import side_thread
 from thinwire.share._memory.copies import lock_pages
@@ -290,7 +291,8 @@ class Worker:
             ):
                 outputs = tensors_of(task.rehearse(self))
             self._may_overlap = not any(tensor.isnan().any() for tensor in outputs)
-        except Exception:
+        except Exception as error:
+            log_error("a trial with weights that arrive late", error, may_fail=True)
             self._may_overlap = False
         finally:
             self.state.restore()
@@ -375,7 +377,7 @@ class Worker:
         """Libraries set themselves up in a first pass, and note that in attributes. The first
         host's attributes would say that it is done."""
         with (
-            contextlib.suppress(Exception),
+            log.tolerating("the warm-up"),
             guarding_consumables(self.state),
             torch.compiler.set_stance("force_eager"),
         ):

@@ -18,6 +18,7 @@ from typing import Any
 
 import torch
 
+from thinwire._base import log
 from thinwire.share._memory import heap
 from thinwire.wire.staging import HostCopy, host_buffer
 
@@ -152,7 +153,7 @@ def lock_pages(device: torch.device) -> None:
         return
     for segment in [segment for segment in heap.segments() if not segment.is_offered]:
         segment.is_offered = True
-        with contextlib.suppress(Exception):  # only CUDA's and ROCm's back ends have this
+        with log.tolerating("locking pages"):  # only CUDA's and ROCm's back ends have this
             runtime = torch.get_device_module(device).cudart()
             if int(runtime.cudaHostRegister(segment.address, segment.size, 0)):
                 # The runtime keeps this error for the next launch, which must not be the script's.
@@ -175,7 +176,8 @@ def _side_stream(device: torch.device) -> Any:
         return None
     try:
         return torch.get_device_module(device).Stream(device)
-    except Exception:
+    except Exception as error:
+        log.tolerated("making a side stream", error)
         return None
 
 

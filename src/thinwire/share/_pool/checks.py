@@ -27,7 +27,7 @@ from thinwire.share._checking.probe import GradOutputsFor, Pass, Probe, result_o
 from thinwire.share._checking.terms import Plan, Result, Terms, Verdict
 from thinwire.share._dealing.precision import Precision
 from thinwire.share._dealing.speeds import Speeds
-from thinwire.share._errors import InconclusiveError, UndividableError
+from thinwire.share._errors import InconclusiveError, UndividableError, log_error
 from thinwire.share._joiner.check import CheckTask, Cue, Subject
 from thinwire.share._pool import pending
 from thinwire.share._pool.replicas import PATIENCE, Replica, Replicas
@@ -212,6 +212,7 @@ class Check:
             try:
                 yield
             except Exception as error:
+                log_error("recording a check", error)
                 self.cancel(error.with_traceback(None))
 
     def _resume(self, value: object, reply_type: type[Done]) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TypeVar, cast
 
+from thinwire._base import log
 from thinwire._base.printing import printable
 from thinwire.share import _time
 from thinwire.share._dealing.speeds import Speeds
@@ -85,6 +86,7 @@ class Pending:
         if isinstance(error, NotFiniteError):
             reply = Failed(cause="overflow")
         elif error:
+            log.survived(f"reading an answer of {peer.name}", error)
             reply = Failed(cause="error", text=f"it has sent {error}")
         if isinstance(reply, Failed) and reply.cause == "undividable":
             raise SurpriseError(printable(reply.text, lines=False))

@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from thinwire._base import log
 from thinwire.share import _time
 from thinwire.share._dealing.clock import Clock
 from thinwire.share._dealing.timeline import EndedPass, Timeline
@@ -101,6 +102,7 @@ class Pool:
             return
         self.has_begun = True
         self.journal.devices[self.name] = describe_device(device)
+        log.note_environment(self.journal.devices[self.name])
         self._on_training()
         began = _time.now()
         while (missing := self.settings.num_awaited - self._count_settled()) > 0:
@@ -182,6 +184,7 @@ class Pool:
     def say(self, text: str, but: Peer | None = None) -> None:
         """Print a line on all hosts but one, and keep it for the report."""
         self._say(f"thinwire: {text}")
+        log.said(text)
         self.journal.note(text)
         for peer in self.peers.values():
             if peer is not but:

@@ -28,6 +28,7 @@ from thinwire.share._errors import (
     SurpriseError,
     UndividableError,
     describe_obstacle,
+    log_error,
 )
 from thinwire.share._joiner.worker import Task
 from thinwire.share._pool.checks import Checks
@@ -166,6 +167,7 @@ class Workload:
             self.checks.ask_for_trials()
             return self._check(strategy, state, joiners)
         except Exception as error:
+            log_error(f"planning a pass of {self.replicas.name}", error)
             return self._note_error(error)
         rollback = Rollback(state, strategy.includes_backward)
         num_sent = self.num_divided
@@ -175,6 +177,7 @@ class Workload:
             self.pool.reasons.note_shared(self.replicas.structure, self._is_attempt)
             return output
         except Exception as error:  # if it is the script's own, the whole pass raises it again
+            log_error(f"a shared pass of {self.replicas.name}", error)
             self._scheduler.note(StepState.REPEATED)
             overwritten = rollback.undo()
             if self.num_divided > num_sent:

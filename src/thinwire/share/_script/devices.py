@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from thinwire._base import log
 from thinwire._base.observing import one_line
 from thinwire._base.system.kind import has_windows_drivers
 from thinwire.share import _time
@@ -19,6 +20,8 @@ from thinwire.units import format_size
 
 _FOR_DRIVER = 0.03
 """The part of a GPU's memory that is left for what torch doesn't count, such as new kernels."""
+
+_ASKING = "a function that not all kinds of GPU have"
 
 
 def describe_device(device: torch.device) -> str:
@@ -43,7 +46,8 @@ def finished(device: torch.device) -> float:
                 module.synchronize(*([] if device.type == "mps" else [device]))
         except torch.AcceleratorError:  # a kernel has failed, which the script must hear
             raise
-        except Exception:
+        except Exception as error:
+            log.tolerated(_ASKING, error)
             torch.zeros(1, device=device).item()  # this waits too
     return _time.now()
 
@@ -67,6 +71,8 @@ def is_out_of_memory(error: Exception) -> bool:
 
 def spare_memory(device: torch.device, peak: int | None = None) -> int:
     """The bytes that a GPU has free at a peak, by default this process's; 0 if it doesn't tell."""
+    if device.type == "cpu":
+        return 0
     try:
         module = torch.get_device_module(device)
         within_reach = module.mem_get_info(device)[0] + module.memory_reserved(device)
@@ -74,7 +80,8 @@ def spare_memory(device: torch.device, peak: int | None = None) -> int:
             total = module.get_device_properties(device).total_memory
             within_reach = min(within_reach, int(fraction(device) * total))
         return within_reach - (module.max_memory_allocated(device) if peak is None else peak)
-    except Exception:
+    except Exception as error:
+        log.tolerated(_ASKING, error)
         return 0
 
 
@@ -91,7 +98,9 @@ class TrainingPeak:
     def __init__(self, device: torch.device):
         self.size: int | None = None
         self._device = device
-        with contextlib.suppress(Exception):
+        if device.type == "cpu":
+            return
+        with log.tolerating(_ASKING):
             self._module = torch.get_device_module(device)
             self._earlier = self._module.max_memory_allocated(device)
             if 3 * spare_memory(device) < self._earlier:  # the cache may still hold that peak
@@ -107,7 +116,8 @@ class TrainingPeak:
             if peak == self._earlier:
                 peak = min(peak, self._module.memory_reserved(self._device))
             self.size = max(self.size, peak)
-        except Exception:
+        except Exception as error:
+            log.tolerated(_ASKING, error)
             self.size = None
 
 
@@ -115,7 +125,7 @@ def forbid_spilling(device: torch.device) -> None:
     """Have a full GPU raise an error. Windows' driver would go on in main memory, far slower."""
     if device.type == "cpu" or not has_windows_drivers():
         return
-    with contextlib.suppress(Exception):
+    with log.tolerating(_ASKING):
         module = torch.get_device_module(device)
         free, total = module.mem_get_info(device)
         fraction = (free + module.memory_reserved(device)) / total - _FOR_DRIVER
@@ -125,11 +135,14 @@ def forbid_spilling(device: torch.device) -> None:
 
 def memory_counters(device: torch.device) -> tuple[int, float]:
     """The bytes that tensors hold on a card, and all that were ever allocated. 0 if unknown."""
+    if device.type == "cpu":
+        return 0, 0
     try:
         module = torch.get_device_module(device)
         statistics = getattr(module, "memory_stats", lambda _: {})(device)
         return module.memory_allocated(device), statistics.get("allocated_bytes.all.allocated", 0)
-    except Exception:
+    except Exception as error:
+        log.tolerated(_ASKING, error)
         return 0, 0
 
 
@@ -139,7 +152,8 @@ def is_capturing(device: torch.device) -> bool:
         return False
     try:
         return torch.get_device_module(device).is_current_stream_capturing()
-    except Exception:
+    except Exception as error:
+        log.tolerated(_ASKING, error)
         return False
 
 
@@ -159,7 +173,7 @@ class Moment:
         self._device = device
         self._event: Any = None
         if self.is_on_card and device.type != "mps":  # whose events can't be asked in time
-            with contextlib.suppress(Exception):
+            with log.tolerating(_ASKING):
                 module: Any = torch.get_device_module(device)
                 event = module.Event(enable_timing=True)
                 event.record(module.current_stream(device))
@@ -170,7 +184,8 @@ class Moment:
         """Whether the card has come this far."""
         try:
             return self._event is None or self._event.query()
-        except Exception:
+        except Exception as error:
+            log.tolerated(_ASKING, error)
             self._event = None
             return True
 
@@ -178,7 +193,7 @@ class Moment:
         """The seconds between two moments that are reached: on the host, and on the card."""
         on_card = 0.0
         if self._event is not None and self._device == earlier._device:
-            with contextlib.suppress(Exception):
+            with log.tolerating(_ASKING):
                 on_card = earlier._event.elapsed_time(self._event) / 1000
         excluded = self._excluded - earlier._excluded
         return max(0.0, self.time - earlier.time - excluded), max(0.0, on_card - excluded)

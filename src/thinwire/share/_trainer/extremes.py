@@ -18,7 +18,7 @@ from typing import Any, Literal
 import numpy as np
 import torch
 
-from thinwire.share._errors import InconclusiveError
+from thinwire.share._errors import InconclusiveError, log_error
 from thinwire.share._script.globals import is_of_script
 from thinwire.share._script.marks import Absent, Kept, Path, alike, name_of
 from thinwire.share._script.state import State
@@ -106,7 +106,8 @@ def examine(
         state.put(path, earlier)
         try:
             trials.append(probe())
-        except Exception:
+        except Exception as error:
+            log_error("a trial with another value", error, may_fail=True)
             has_table = any(isinstance(effect, Kept) for effect in usual.effects.values())
             if path in usual.effects and trials and type(value) is int and has_table:
                 raise InconclusiveError from None  # a cache is too short, until this step is over

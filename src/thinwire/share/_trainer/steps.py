@@ -16,7 +16,7 @@ import torch
 
 from thinwire._base.patching import patch
 from thinwire.share._dealing.timeline import EndedPass
-from thinwire.share._errors import UndividableError
+from thinwire.share._errors import UndividableError, log_error
 from thinwire.share._pool.pool import Pool
 from thinwire.share._pool.replicas import Replicas
 from thinwire.share._pool.scheduler import StepState
@@ -123,6 +123,7 @@ class SharedTrainer:
                 self._on_begin(workload.replicas, state)
                 self._training = Training(workload, self._trainer)
             except Exception as error:
+                log_error("reading the Trainer", error)
                 pool.keep_alone(model_name(self._trainer.model), error)
         elif self._training is None or self._training.workload.is_refused:
             pool.scheduler.note(StepState.REFUSED)
@@ -147,6 +148,7 @@ class SharedTrainer:
                 raise UndividableError("its layers have changed during the training")
             pool.scaler = self._trainer.accelerator.scaler
         except Exception as error:
+            log_error("reading the Trainer", error)
             return workload.refuse(error)
         count = len(self._batches)
         task = StepTask(args=args, kwargs=kwargs, num_batches=count, scale=pool.scale, watched={})

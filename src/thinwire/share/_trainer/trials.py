@@ -15,7 +15,7 @@ from thinwire.share._checking.probe import GradOutputs, added, probe, probe_in_t
 from thinwire.share._checking.sketch import Sketch, tolerance
 from thinwire.share._checking.terms import Terms
 from thinwire.share._checking.veto import Veto
-from thinwire.share._errors import InconclusiveError, NotFiniteError, UndividableError
+from thinwire.share._errors import InconclusiveError, NotFiniteError, UndividableError, log_error
 from thinwire.share._joiner.trials import CutTrials, Trial
 from thinwire.share._joiner.worker import Worker
 from thinwire.share._script.devices import is_usable
@@ -137,7 +137,8 @@ class StepTrials(CutTrials[Record, StepPlan]):
             try:
                 with noting_stores(stored):
                     once, twice = probe_in_turn(passes)
-            except Exception:
+            except Exception as error:
+                log_error("a trial of the step", error, may_fail=True)
                 if inputs is self.batch or not is_usable(state.device):
                     raise
                 continue

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 import torch
 
+from thinwire._base import log
 from thinwire.share import _time
 from thinwire.share._errors import MalformedError
 from thinwire.share._memory.copies import is_shared
@@ -211,6 +212,7 @@ class Peer:
 
     def dismiss(self, error: MalformedError) -> None:
         """End the connection of a joiner that doesn't keep to the protocol."""
+        log.survived(f"reading an answer of {self.name}", error)
         self.gone = f"it has sent {error}"
         self.link.close()
 

@@ -20,6 +20,7 @@ from typing import Any
 
 import msgspec
 
+from thinwire.share._errors import log_error
 from thinwire.share._memory import heap
 from thinwire.share._memory.heap import Place
 from thinwire.share._memory.partner import Partner, expected
@@ -224,6 +225,7 @@ class SharedLink:
             try:
                 self._jobs[0]()
             except Exception as error:  # the frames behind it would announce what isn't there
+                log_error("sending through shared memory", error)
                 self._give_up(str(error))
             with self._lock:
                 self._jobs.popleft()

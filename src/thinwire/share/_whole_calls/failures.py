@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 import torch
 
 from thinwire._base.observing import one_line
-from thinwire.share._errors import UndividableError
+from thinwire.share._errors import UndividableError, log_error
 from thinwire.share._pool.workload import Workload
 from thinwire.share._script.gradients import gradients_aside
 from thinwire.share._script.handlers import Handler, Statement
@@ -117,4 +117,5 @@ class Origin:
                 gradients = [param.grad for param in params]
             accumulate(params, ((i, x) for i, x in enumerate(gradients) if x is not None))
         except Exception as error:
+            log_error(f"the backward pass of batch {self.number:,}", error)
             self._errors.note(self, error)

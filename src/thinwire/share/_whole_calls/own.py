@@ -19,6 +19,7 @@ from torch.autograd.graph import get_gradient_edge
 
 from thinwire.share import _time
 from thinwire.share._calls.task import GradOutputs, backward
+from thinwire.share._errors import log_error
 from thinwire.share._script.bulk import are_none, gradients_of, set_gradients
 from thinwire.share._script.devices import Moment, Stopwatch
 from thinwire.share._script.gradients import gradients_aside
@@ -173,7 +174,10 @@ class OwnBackward:
                     stack.enter_context(node.register_prehook(self._pause))
                 stack.enter_context(torch.autograd.set_multithreading_enabled(False))
                 backward(self._outputs, self._grad_outputs)
-        except BaseException:  # the repetition raises it in the script's thread, if it must
+        except (
+            BaseException
+        ) as error:  # the repetition raises it in the script's thread, if it must
+            log_error("a postponed backward pass", error)
             self._has_failed = True
         self.is_done = True
         self._back.release()
