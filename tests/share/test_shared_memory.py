@@ -59,20 +59,6 @@ from simulated_card import simulate_card
 device = simulate_card().device
 """
 
-SIDE_THREAD = """
-import time
-from thinwire.share._memory import side_thread
-side_thread.LEAST = 0
-
-# Each job comes late, so that a missing wait for it shows.
-def start(job, beside, plain=side_thread.start):
-    if beside:
-        print("beside the pass")
-    return plain((lambda: time.sleep(0.005) or job()) if beside else job, beside)
-
-side_thread.start = start
-"""
-
 WAYS = {
     "split batch": "train()",
     "alternating batches": "train(calls=4, rows=1)",
@@ -114,15 +100,7 @@ def test_each_way_gives_pythons_weights_through_shared_memory(share, way, device
     assert "bits" not in result.output
 
 
-@pytest.mark.parametrize("way", WAYS)
-def test_a_cpus_late_side_thread_changes_no_weight(share, way):
-    result = share(SIDE_THREAD, WAYS[way])
-    result.is_pythons(part=0.1)
-    assert "beside the pass" in result.output
-    assert " again" not in result.output
-
-
-def test_a_write_in_a_joiners_pass_shows_although_its_checksums_come_late(share):
+def test_a_write_in_a_local_joiners_pass_shows(share):
     script = """
         class Net(nn.Sequential):
             def forward(self, x):
@@ -138,10 +116,10 @@ def test_a_write_in_a_joiners_pass_shows_although_its_checksums_come_late(share)
             optimizer.step()
             optimizer.zero_grad()
     """
-    share(SIDE_THREAD, script).is_pythons(part=0.2)
+    share(script).is_pythons(part=0.2)
 
 
-def test_the_side_thread_serves_a_model_with_batch_norm(share):
+def test_shared_memory_serves_a_model_with_batch_norm(share):
     script = """
         def net():
             layers = [(nn.Linear(96, 96), nn.Tanh(), nn.BatchNorm1d(96)) for _ in range(4)]
@@ -149,7 +127,7 @@ def test_the_side_thread_serves_a_model_with_batch_norm(share):
 
         train(rows=32)
     """
-    share(SIDE_THREAD, script).is_pythons(part=0.2)
+    share(script).is_pythons(part=0.2)
 
 
 @needs_card

@@ -3,7 +3,6 @@
 import contextlib
 import random
 import socket
-import threading
 import time
 
 import pytest
@@ -12,7 +11,6 @@ from torch import nn
 
 from thinwire.share._checking.sketch import Sketch
 from thinwire.share._errors import MalformedError, NotFiniteError, UndividableError
-from thinwire.share._memory import side_thread
 from thinwire.share._script.random import Generators
 from thinwire.share._trainer.task import StepRecords
 from thinwire.share._transport import codec as _codec
@@ -227,8 +225,7 @@ def test_a_checksum_does_not_depend_on_the_order_in_memory():
 
 
 @pytest.mark.parametrize("count", [1 << 16, (1 << 16) + 1], ids=["packed", "padded"])
-def test_two_threads_see_a_write_to_any_bucket(monkeypatch, count):
-    monkeypatch.setattr(side_thread, "LEAST", 0)
+def test_a_write_to_any_bucket_shows(count):
     params = [nn.Parameter(torch.full([count], float(value))) for value in range(6)]
     stream = WeightStream(params, full=2 * count)
     list(stream.update(params, 32, 1, hold=lambda _: None))
@@ -237,20 +234,6 @@ def test_two_threads_see_a_write_to_any_bucket(monkeypatch, count):
         param.data[-1] += 1
         assert stream.has_changed(params)
         param.data[-1] -= 1
-
-
-def test_a_write_shows_although_the_side_thread_sums_the_weights_after_it(monkeypatch):
-    monkeypatch.setattr(side_thread, "LEAST", 0)
-    params = [nn.Parameter(torch.ones(300, 250))]
-    stream = WeightStream(params)
-    has_written = threading.Event()
-    side_thread.start(lambda: has_written.wait(10), beside=True)
-    list(stream.update(params, 32, 1, hold=lambda _: None))
-    params[0].data[7, 7] = 2
-    has_written.set()
-    assert stream.has_changed(params)
-    params[0].data[7, 7] = 1
-    assert not stream.has_changed(params)
 
 
 @pytest.mark.parametrize(

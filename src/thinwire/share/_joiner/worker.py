@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import functools
-import operator
 from collections import deque
 from collections.abc import Callable, Container, Generator, Iterator
-from concurrent.futures import Future
 from typing import Any, Protocol
 
 import torch
@@ -21,7 +18,6 @@ from thinwire.share._checking.consumption import guarding_consumables
 from thinwire.share._checking.deterministic import guarding_arrays
 from thinwire.share._errors import SurpriseError, log_error
 from thinwire.share._joiner.exchange import Answer, EffectsError, Exchange
-from thinwire.share._memory import side_thread
 from thinwire.share._memory.copies import lock_pages
 from thinwire.share._script.devices import finished
 from thinwire.share._script.following import Changes, apply_changes, set_statistics
@@ -94,7 +90,7 @@ class Worker:
         self.params: list[torch.Tensor] = []
         self._reference = Reference([])
         self._gradients: dict[int, tuple[int, GradientStream]] = {}
-        self._given: dict[int, Future[list[torch.Tensor]]] = {}  # each group's checksums
+        self._given: dict[int, list[torch.Tensor]] = {}  # each group's checksums
         self._after: list[torch.Tensor] = []  # those after the present task's pass
         self._is_stale = True
         self._broken: Exception | None = None
@@ -102,7 +98,6 @@ class Worker:
         self._is_compiled = any(map(may_be_compiled, [model, *self.state.modules.values()]))
         self._num_tasks = 0
         self._is_exact = False
-        self._uses_side_thread = False
         self._post: Callable[[bool], None] | None = None  # while a gradient is being sent
 
     # Requests.
@@ -135,7 +130,7 @@ class Worker:
         torch.clear_autocast_cache()
         try:
             values = self._values(message, exchange)
-            with arriving(self.params, values, lazily, self._uses_side_thread):
+            with arriving(self.params, values, lazily):
                 exchange.waited = 0.0
                 answer = self._advance(message.request, task.run(self), None, exchange)
             self._refuse_writes()
@@ -199,10 +194,8 @@ class Worker:
         await_weights()
         began = _time.now()
         self._after = []
-        of_group = operator.methodcaller("checksums", self.params)
-        groups = self._reference.groups
-        for sums in side_thread.map_together(of_group, groups, self._uses_side_thread):
-            self._after += sums
+        for group in self._reference.groups:
+            self._after += group.checksums(self.params)
             if self._post:
                 self._post(False)
         state = self.state.again()
@@ -219,7 +212,7 @@ class Worker:
 
     def _refuse_writes(self) -> None:
         """The first host would never see what a pass has written into a trained weight."""
-        given = [checksum for sums in self._given.values() for checksum in sums.result()]
+        given = [checksum for sums in self._given.values() for checksum in sums]
         if do_differ(given, self._after or checksums(self._reference.groups, self.params)):
             raise SurpriseError("its pass writes to a trained weight")
 
@@ -242,10 +235,9 @@ class Worker:
         exchange = self.exchange
         parcels: deque[Parcel] = deque()
 
-        def encode(*numbers: int) -> None:
+        def encode(number: int) -> None:
             began = _time.now()
-            one = functools.partial(gradients.encode, params=self.params, scale=scale, bits=bits)
-            parcels.extend(side_thread.map_together(one, numbers, self._uses_side_thread))
+            parcels.append(gradients.encode(number, self.params, scale, bits))
             if self.device.type == "cpu":  # a card goes on computing meanwhile
                 exchange.waited += _time.now() - began
 
@@ -258,18 +250,12 @@ class Worker:
                         exchange.held.append(packet)
 
         spans = [group.span for group in self._reference.groups]
-        if self._uses_side_thread:
-            # What leaves early needs two checksums, which take a CPU longer than its copy does.
-            yield
-            encode(*range(len(spans)))
-            post(True)
-        else:
-            self._post = post
-            try:
-                with leaving(self.params, spans, encode, post):
-                    yield
-            finally:
-                self._post = None
+        self._post = post
+        try:
+            with leaving(self.params, spans, encode, post):
+                yield
+        finally:
+            self._post = None
         exchange.flush()
         gradients.commit()
 
@@ -323,7 +309,6 @@ class Worker:
             spans = spans_of(shapes, list(changes.trained.values()), full_bucket)
             # Small groups hide a link. Through shared memory they would only cost launches.
             self._reference = Reference(spans, self.params, 1 if self._is_exact else JOINER_PARTS)
-            self._uses_side_thread = self._is_exact and side_thread.suits(self.params)
             self._gradients.clear()
             self._given.clear()
             self.kept = 0, []
@@ -338,7 +323,6 @@ class Worker:
     def _values(self, message: Work, exchange: Exchange) -> Iterator[Values]:
         reference = self._reference
         self._is_stale |= message.has_weights or message.predicted
-        postponed: dict[int, Callable[[], list[torch.Tensor]]] = {}
         for number, group in enumerate(reference.groups if self._is_stale else []):
             began = _time.now()
             for _ in group.buckets if message.has_weights else []:
@@ -352,15 +336,9 @@ class Worker:
             values = group.span.split(vector)
             same = vector if set(dtypes) == {vector.dtype} and not group.span.has_gaps else None
             values = values if same is not None else list(map(torch.Tensor.to, values, dtypes))
-            sums = functools.partial(group.span.checksums, values, device, same)
-            if self._uses_side_thread:  # after all copies, for which the pass waits
-                postponed[number] = sums
-            else:
-                self._given[number] = side_thread.start(sums, beside=False)
+            self._given[number] = group.span.checksums(values, device, same)
             exchange.waited += _time.now() - began
             yield group.span.members, values
-        for number, sums in postponed.items():
-            self._given[number] = side_thread.start(sums, beside=True)
         self._is_stale = message.predicted
 
     @property

@@ -21,7 +21,6 @@ import xxhash
 from thinwire._base.checksums import checksum_of
 from thinwire._base.torch_internals import storage_id
 from thinwire.share._errors import UndividableError
-from thinwire.share._memory import side_thread
 from thinwire.share._script.bulk import all_equal, are_usual, dtype_of, shape_of
 from thinwire.share._script.trees import as_bytes, plain_data
 from thinwire.share._transport import codec
@@ -55,9 +54,9 @@ class Span:
         out: torch.Tensor | None = None,
     ) -> torch.Tensor:
         """The members' tensors as a new vector, or in `out`. None gives zeros."""
-        return torch.cat(self.pieces(tensors, device), out=out)
+        return torch.cat(self._pieces(tensors, device), out=out)
 
-    def pieces(
+    def _pieces(
         self, tensors: Sequence[torch.Tensor | None], device: torch.device
     ) -> list[torch.Tensor]:
         """The vectors that `flatten` joins."""
@@ -224,13 +223,11 @@ class Group:
         """Where the group is coded."""
         return params[self.span.members[0]].device
 
-    def flatten(self, params: Sequence[torch.Tensor]) -> torch.Tensor:
-        """Its parameters' values as a new vector."""
-        return torch.cat(self.pieces(params))
-
-    def pieces(self, params: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        """The vectors that `flatten` joins."""
-        return self.span.pieces([params[x] for x in self.span.members], self.device(params))
+    def flatten(
+        self, params: Sequence[torch.Tensor], out: torch.Tensor | None = None
+    ) -> torch.Tensor:
+        """Its parameters' values as a new vector, or in `out`."""
+        return self.span.flatten([params[x] for x in self.span.members], self.device(params), out)
 
     def checksums(
         self, params: Sequence[torch.Tensor], vector: torch.Tensor | None = None
@@ -242,10 +239,7 @@ class Group:
 
 def checksums(groups: Sequence[Group], params: Sequence[torch.Tensor]) -> list[torch.Tensor]:
     """Those of all groups."""
-    sums = side_thread.map_together(
-        lambda x: x.checksums(params), groups, side_thread.suits(params)
-    )
-    return list(itertools.chain.from_iterable(sums))
+    return [checksum for group in groups for checksum in group.checksums(params)]
 
 
 def spans_of(
@@ -272,8 +266,6 @@ def spans_of(
 def large_bucket(params: Sequence[torch.Tensor]) -> int:
     """`full` for these trained weights in shared memory, where only a packet's Python costs."""
     count = sum(param.numel() for param in params)
-    if side_thread.suits(params):  # two threads copy all buckets before the first one leaves
-        return min(count // 2, GROUP)
     return max(_BUCKET // 4, min(count // _LARGE_BUCKETS, GROUP // 4))
 
 

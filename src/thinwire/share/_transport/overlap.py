@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import itertools
-from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future, wait
 from typing import Any
 
 import torch
 from torch import nn
 
 from thinwire._base.torch_internals import tree_leaves, without_subclasses
-from thinwire.share._memory import side_thread
 from thinwire.share._script.trees import assign
 from thinwire.share._transport.buckets import Span, read_checksums
 
@@ -29,9 +25,6 @@ METADATA = frozenset(
     + [torch.Tensor.is_floating_point, torch.Tensor.register_post_accumulate_grad_hook]
 )
 """The functions that read no values of a tensor."""
-
-_AHEAD = 2
-"""The groups of weights that the side thread copies before the pass asks for them."""
 
 _awaited: dict[int, Callable[[], object]] = {}
 """By a parameter's id, how to receive the next value."""
@@ -61,30 +54,27 @@ def await_weights() -> None:
 
 @contextlib.contextmanager
 def arriving(
-    params: Sequence[torch.Tensor], values: Iterator[Values], lazily: bool, beside: bool = False
+    params: Sequence[torch.Tensor], values: Iterator[Values], lazily: bool
 ) -> Iterator[None]:
     """Give each parameter its value: at once, or before its first use.
 
-    All have their values when the block ends. With `beside`, the side thread copies them.
+    All have their values when the block ends.
     """
-    copying: deque[tuple[Sequence[int], Future[None]]] = deque()
 
     def release(param: torch.Tensor) -> None:
         if _awaited.pop(id(param), None):
             param.__class__ = nn.Parameter
 
     def receive() -> bool:
-        for indices, tensors in itertools.islice(values, 1 + beside * _AHEAD - len(copying)):
-            with without_subclasses():
-                targets = [params[index].data for index in indices]
-            copy = functools.partial(assign, targets, tensors, add=False)
-            copying.append((indices, side_thread.start(copy, beside)))
-        indices, job = copying.popleft() if copying else (range(len(params)), None)
+        indices, tensors = next(values, (range(len(params)), None))
         for index in indices:
             release(params[index])
-        if job is not None:
-            job.result()
-        return job is not None
+        if tensors is None:
+            return False
+        with without_subclasses():
+            targets = [params[index].data for index in indices]
+        assign(targets, tensors, add=False)
+        return True
 
     try:
         if lazily and all(type(param) is nn.Parameter for param in params):
@@ -98,7 +88,6 @@ def arriving(
     finally:
         for param in params:
             release(param)
-        wait(job for _, job in copying)
         while receive():
             pass
 

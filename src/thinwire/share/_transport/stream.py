@@ -12,19 +12,15 @@ from __future__ import annotations
 
 import cmath
 import contextlib
-import functools
 import itertools
-import operator
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import Future
 
 import torch
 
 from thinwire._base.flat import is_finite, widened
 from thinwire._base.torch_internals import version
 from thinwire.share._errors import MalformedError, NotFiniteError
-from thinwire.share._memory import side_thread
 from thinwire.share._memory.copies import Download, is_shared, shared_empty, uploaded
 from thinwire.share._script.trees import assign
 from thinwire.share._transport import codec
@@ -46,6 +42,12 @@ from thinwire.wire.staging import HostCopy, joined_for, to_device
 
 Packet = tuple[Bucket, list[torch.Tensor]]
 
+Hold = Callable[[Callable[[], object]], None]
+"""Keeps the next packets from leaving until the given function has returned."""
+
+_Parcels = Iterator[tuple[int, "Parcel"]]
+"""Each with the number of its group."""
+
 _MOMENTUM = 0.8
 """The part of the weights' last change that is expected again."""
 
@@ -59,9 +61,6 @@ Each takes some 70 launches in a step, so more of them would hold up a fast GPU.
 
 _SAMPLED = 32
 """So many parameters, or up to twice as many, show how far the weights have moved."""
-
-_BATCHES = 8
-"""The portions in which two threads add a gradient, so that they end at about the same time."""
 
 _QUEUED = 8
 """The first host waits for its card once for so many groups."""
@@ -268,7 +267,6 @@ class WeightStream:
         self.reference = Reference(spans, params, parts=1)
         self.version = 0
         self._sums: list[torch.Tensor] = []
-        self._summing: Future[list[torch.Tensor]] | None = None
         self._sums_ahead: list[torch.Tensor] = []
         self._versions: list[int] = []
         self.has_trend = False
@@ -294,7 +292,7 @@ class WeightStream:
         versions = list(map(version, params))
         has_stepped = bool(self._versions) and versions != self._versions
         self._versions = versions
-        before = self._last_sums()
+        before = self._sums
         if has_stepped:  # `update` takes the checksums of the vectors that it makes anyway
             self._sums = []
             return True
@@ -303,7 +301,7 @@ class WeightStream:
 
     def has_changed(self, params: Sequence[torch.Tensor]) -> bool:
         """Whether the weights have other values than when `is_behind` was last asked."""
-        return do_differ(self._last_sums(), checksums(self.reference.groups, params))
+        return do_differ(self._sums, checksums(self.reference.groups, params))
 
     def errors(self, params: Sequence[torch.Tensor]) -> list[float]:
         """The root mean square of each parameter's distance from the reference. Blocks."""
@@ -342,7 +340,7 @@ class WeightStream:
         params: Sequence[torch.Tensor],
         bits: int,
         gap: int,
-        hold: Callable[[Callable[[], object]], None] | None = None,
+        hold: Hold | None = None,
     ) -> Iterator[Packet]:
         """The packets that bring the reference to the present weights.
 
@@ -354,50 +352,16 @@ class WeightStream:
             hold: Given if the caller can hold packets back until a function has returned. Those in
                 shared memory then come at once, and the GPU copies them during the next pass.
         """
-        reference = self.reference
-        least = 16 if gap > 64 else 8 if gap > 8 else 4 if gap > 4 else 2
-        bits = max(bits, least) if self.version else 32
+        bits = max(bits, _least_bits(gap)) if self.version else 32
         predicted = self.has_trend
         self.has_trend = gap <= 1 or gap == self._gap <= 4
         self._gap = gap
         self.version += 1
-        queued: dict[int, Parcel] = {}
-        held: deque[Parcel] = deque()
-        lacks_sums = not self._last_sums()
-
-        def copy_of(group: Group) -> Callable[[], torch.Tensor]:
-            is_direct = group.span.bits(bits) == 32 and group.device(params).type == "cpu"
-            out = shared_empty([sum(group.sizes)], group.span.dtype) if is_direct else None
-            return functools.partial(torch.cat, group.pieces(params), out=out)
-
-        beside = bits == 32 and hold is not None and side_thread.suits(params)
-        vectors = side_thread.map_together(operator.call, map(copy_of, reference.groups), beside)
-        for number, group in enumerate(reference.groups):
-            weights = next(vectors)
-            if lacks_sums and not beside:
-                self._sums += group.checksums(params, weights)
-            parcel = self._encode(number, weights, group.span.bits(bits), predicted)
-            del weights
-            if hold and parcel.shared is not None and not queued:
-                reference.replace(number, parcel.shared, parcel)
-                hold(parcel.buffers)
-                yield from parcel.packets_in([parcel.shared])
-                held.append(parcel)
-                if len(held) > _QUEUED:  # each keeps a copy of its weights on the GPU
-                    held.popleft().buffers()
-                continue
-            queued[number] = parcel
-            is_last = number == len(reference.groups) - 1
-            if is_last or len(queued) >= _QUEUED or group.device(params).type == "cpu":
-                queued[number].buffers()  # the earlier ones have then arrived too
-            # A joiner begins with the first group, while the others are still being coded.
-            while queued and queued[place := min(queued)].has_arrived():
-                yield from self._packets(place, params, queued.pop(place))
-        for place, parcel in queued.items():  # left by another device than the last group's
-            yield from self._packets(place, params, parcel)
-        if lacks_sums and beside:  # of the copy, which the pass can't change meanwhile
-            job = functools.partial(_checksums_of, reference.groups, reference.lend())
-            self._summing = side_thread.start(job, beside)
+        parcels = self._parcels(params, bits, predicted)
+        if hold is None:
+            yield from self._once_arrived(parcels, params)
+        else:
+            yield from self._ahead_of_copies(parcels, params, hold)
 
     def whole(self) -> list[Packet]:
         """The packets that give a joiner the reference."""
@@ -406,11 +370,50 @@ class WeightStream:
         parcels = [Parcel(_heads(group, 32), group, [vector]) for group, vector in pairs]
         return [packet for parcel in parcels for packet in parcel.packets()]
 
-    def _last_sums(self) -> list[torch.Tensor]:
-        if self._summing:
-            self._sums = self._summing.result()
-            self._summing = None
-        return self._sums
+    def _parcels(self, params: Sequence[torch.Tensor], bits: int, predicted: bool) -> _Parcels:
+        """Queue each group's coding and its copy to main memory, when the group is asked for."""
+        lacks_sums = not self._sums
+        for number, group in enumerate(self.reference.groups):
+            group_bits = group.span.bits(bits)
+            shared = None
+            if group_bits == 32 and group.device(params).type == "cpu":
+                shared = shared_empty([sum(group.sizes)], group.span.dtype)
+            weights = group.flatten(params, shared)
+            if lacks_sums:
+                self._sums += group.checksums(params, weights)
+            parcel = self._encode(number, weights, group_bits, predicted)
+            del weights  # so that the next group can have its memory
+            yield number, parcel
+
+    def _once_arrived(self, parcels: _Parcels, params: Sequence[torch.Tensor]) -> Iterator[Packet]:
+        """Each parcel's packets as soon as it is in main memory, while later ones are coded."""
+        groups = self.reference.groups
+        queued: dict[int, Parcel] = {}
+        for number, parcel in parcels:
+            queued[number] = parcel
+            is_last = number == len(groups) - 1
+            if is_last or len(queued) >= _QUEUED or groups[number].device(params).type == "cpu":
+                parcel.buffers()  # the earlier ones have then arrived too
+            while queued and queued[oldest := min(queued)].has_arrived():
+                yield from self._packets(oldest, params, queued.pop(oldest))
+        for number, parcel in queued.items():  # left by another device than the last group's
+            yield from self._packets(number, params, parcel)
+
+    def _ahead_of_copies(
+        self, parcels: _Parcels, params: Sequence[torch.Tensor], hold: Hold
+    ) -> Iterator[Packet]:
+        """Packets that point at the shared memory which a GPU is still filling."""
+        copying: deque[Parcel] = deque()
+        for number, parcel in parcels:
+            if parcel.shared is None:  # as for a CPU's weights, or when that memory is full
+                yield from self._packets(number, params, parcel)
+                continue
+            self.reference.replace(number, parcel.shared, parcel)
+            hold(parcel.buffers)
+            yield from parcel.packets_in([parcel.shared])
+            copying.append(parcel)
+            if len(copying) > _QUEUED:  # each keeps a copy of its weights on the GPU
+                copying.popleft().buffers()
 
     def _encode(self, number: int, weights: torch.Tensor, bits: int, predicted: bool) -> Parcel:
         reference = self.reference
@@ -495,12 +498,12 @@ class GradientStream:
         self._residuals.review()
 
 
-def _checksums_of(groups: Sequence[Group], vectors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-    return [
-        checksum
-        for group, vector in zip(groups, vectors, strict=True)
-        for checksum in group.span.checksums(group.span.split(vector), vector.device, vector)
-    ]
+def _least_bits(gap: int) -> int:
+    """The change of many steps is large, and so needs more bits for the same error."""
+    for most_steps, bits in ((4, 2), (8, 4), (64, 8)):
+        if gap <= most_steps:
+            return bits
+    return 16
 
 
 def _heads(group: Group, bits: int, predicted: bool = False) -> list[Bucket]:
@@ -568,13 +571,8 @@ def accumulate(
     """Add to `.grad`, so that few of the gradients are in memory at a time. It may keep them."""
     batch: list[tuple[torch.Tensor, torch.Tensor]] = []
     count = 0
-    beside = side_thread.suits(params) and not torch.is_inference_mode_enabled()
-    in_place: list[tuple[torch.Tensor, torch.Tensor]] = []
     for index, gradient in gradients:
         param = params[index]
-        if beside and param.grad is not None and is_shared(gradient):
-            in_place.append((param.grad, gradient))
-            continue
         if gradient.is_cpu:  # at once, while the gradient is in the cache
             if param.grad is None:
                 param.grad = torch.empty_like(param).copy_(gradient)
@@ -591,10 +589,6 @@ def accumulate(
             batch = []
             count = 0
     _accumulate(batch)
-    if in_place:
-        side_thread.map_together(
-            _add, [in_place[start::_BATCHES] for start in range(_BATCHES)], True
-        )
 
 
 def _has_layout_of(param: torch.Tensor, gradient: torch.Tensor) -> bool:
