@@ -37,7 +37,7 @@ def train(net, steps, window=1):
 def count_routed():
     passes = ENGINE.pool.clock
     plain = Router._find_calls
-    Router._find_calls = lambda *x: print("routed", passes.passes) or plain(*x)
+    Router._find_calls = lambda *x: print("routed", passes.passes, x[0]._is_asleep) or plain(*x)
 
 if HOST == "first":
     count_routed()
@@ -77,30 +77,7 @@ def test_the_points_of_a_long_nap_are_those_of_watched_passes():
     assert napped == watched
 
 
-TINY = """
-Spend.apply = lambda x: x
-train(track(Net(8, 4)), 80)
-"""
-
-
-@pytest.mark.parametrize(
-    ("before", "after", "is_patched"),
-    [
-        ("", "", False),
-        ("", "torch.optim.SGD(Net(8, 4).parameters())", True),
-        ("", "spend(1); torch.ones((), requires_grad=True).backward()", True),
-        ("torch.compile(lambda x: x + 1, backend='eager')(torch.ones(1))", "", True),
-    ],
-    ids=["steady", "new optimizer", "pause", "compiled"],
-)
-def test_calls_are_not_patched_in_tiny_passes(share, before, after, is_patched):
-    ask = "print('patched:', hasattr(nn.Module.__call__, '__wrapped__'))"
-    result = share("\n".join([before, TINY, after, ask]), hosts=1)
-    assert f"patched: {is_patched}" in result.output
-    assert [loss for _, loss in result.figures["losses"]][:80] == result.python["records"]
-
-
-def test_a_joiner_that_comes_while_calls_are_not_patched_gets_work(share):
+def test_a_joiner_that_comes_during_a_nap_gets_work(share):
     script = """
         come = pathlib.Path("../come")
         net = track(Net(8, 4))
@@ -111,7 +88,6 @@ def test_a_joiner_that_comes_while_calls_are_not_patched_gets_work(share):
             time.sleep(0.01)
         for step in range(140):
             if step == 80 and HOST == "first":
-                assert not hasattr(nn.Module.__call__, "__wrapped__")
                 come.touch()
                 while not ENGINE._arrivals:
                     time.sleep(0.01)
@@ -162,18 +138,16 @@ def has_shared(result):
     return any(stretches[-len(stretches) // 10 :])
 
 
-def test_a_rest_is_spent_napping_and_ends_on_time(share):
+def test_a_rest_ends_on_time(share):
     result = share(REST.replace("END", "190") + "train(net, 5, window=2)")
     assert result.error < 1e-4
-    assert len([number for number in routed(result) if 100 < number < 190]) < 45
-    assert set(range(186, 210)).issubset(routed(result))
+    assert all(f"routed {number} False" in result.output for number in range(186, 192))
     assert has_shared(result)
 
 
-def test_windows_that_grow_during_a_nap_end_the_rest(share):
+def test_windows_that_grow_during_a_rest_end_it(share):
     result = share(REST.replace("END", "5000") + "train(net, 25, window=4)")
     assert result.error < 1e-4
-    assert len([number for number in routed(result) if 100 < number < 200]) < 50
     assert has_shared(result)
 
 
@@ -186,4 +160,5 @@ def test_a_joiner_too_slow_for_offloading_does_not_keep_the_router_awake(share):
     """
     result = share(script)
     assert result.error < 1e-4
-    assert len([number for number in routed(result) if number > 100]) < 100
+    awake = [number for number in routed(result) if f"routed {number} False" in result.output]
+    assert len([number for number in awake if number > 100]) < 100

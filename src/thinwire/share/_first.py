@@ -173,7 +173,6 @@ class FirstHost:
         watcher = Watcher(
             on_call, outlook.around_backward(router.on_backward), router.on_other_call, nap
         )
-        nap.watch_calls = watcher.watch_calls
         self._hooks.callback(watcher.close)
         self._hooks.enter_context(patch("torch.GradScaler.scale", router.on_scale))
         self._hooks.enter_context(patch("torch.optim.Optimizer.__init__", router.on_new_optimizer))

@@ -16,7 +16,7 @@ from torch.compiler import is_dynamo_compiling
 
 from thinwire._base.importing import when_imported
 from thinwire._base.patching import patch, substitute, this_thread
-from thinwire._base.torch_internals import has_compiled, is_transformed, never_compile_frame
+from thinwire._base.torch_internals import is_transformed, never_compile_frame
 from thinwire.share._script.adapters import weights_of
 from thinwire.share._script.devices import is_capturing
 from thinwire.share._script.globals import is_of_script
@@ -85,27 +85,12 @@ class Watcher:
             patch("torch.optim.Optimizer.__init__", self._note_optimizer),
             self._route("torch.autograd.backward", torch.autograd.backward, self._backward),
             self._route("torch.autograd.grad", torch.autograd.grad, self._backward),
+            self._route("torch.nn.Module.__call__", nn.Module.__call__, self._call),
         ]
-        self._call_patch: tuple[object, Callable[[], None]] | None = None
-        self.watch_calls(True)
-
-    def watch_calls(self, is_wanted: bool) -> None:
-        """Put the patch of modules' calls in place, or take it off where that does no harm."""
-        if is_wanted and self._patches and self._call_patch is None:
-            undo = self._route("torch.nn.Module.__call__", nn.Module.__call__, self._call)
-            self._call_patch = nn.Module.__call__, undo
-        elif not is_wanted and self._call_patch:
-            routed, undo = self._call_patch
-            would_recompile = "torch._dynamo" in sys.modules and has_compiled()
-            if nn.Module.__call__ is routed and not would_recompile:
-                undo()
-                self._call_patch = None
 
     def close(self) -> None:
         """Leave torch as it was."""
         self.is_paused = True
-        if self._call_patch:
-            self._call_patch[1]()
         while self._patches:
             self._patches.pop()()
 
