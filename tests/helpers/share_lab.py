@@ -39,11 +39,11 @@ CHAOS = """
 import pathlib, random, signal, time
 from thinwire.share._transport import link as _link
 from thinwire.share._transport import peer as _peer
-from thinwire.share._pool import replicas as _replicas
+from thinwire.share._pool import scheduler as _scheduler
 
 _link._TURN, _link._BEAT, _peer.SILENCE = 700, 0.02, 0.06
 # A joiner that has fallen behind rests by the clock, so a fast machine would see fewer faults.
-_replicas.Replica.rests_until = property(lambda _: 0.0, lambda *_: None)
+_scheduler._LONGEST_BEHIND = 0.0
 (faults := pathlib.Path("../faults")).touch()
 armed = pathlib.Path("../armed")
 chance = random.Random(f"{HOST} {faults.read_text().count(HOST)}")

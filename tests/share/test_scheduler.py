@@ -1,7 +1,11 @@
 """The scheduler's states and rests."""
 
+import re
+from pathlib import Path
+
 import pytest
 
+from thinwire import share
 from thinwire.share._dealing.clock import Clock
 from thinwire.share._pool.reasons import Certainty, Reasons
 from thinwire.share._pool.scheduler import Agenda, Readiness, Scheduler, StepState
@@ -164,3 +168,10 @@ def test_a_doubt_that_is_settled_late_goes_by_the_latest_steps(scheduler, later,
         scheduler.note_shared("kind", 1.0, seconds)
     scheduler.note_alone("kind", 1.0, 1.0, is_steady=False)
     assert scheduler.is_slower == is_slower
+
+
+def test_only_the_scheduler_changes_its_state():
+    owner = r"(scheduler|agenda|schedule)\."
+    change = re.compile(rf"{owner}([\w.]+ [-+|]?= |_|stay_alone|restart|is_due)|schedule\.note")
+    files = Path(share.__file__).parent.rglob("*.py")
+    assert {x.name for x in files if change.search(x.read_text("utf-8"))} == {"scheduler.py"}

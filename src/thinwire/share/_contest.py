@@ -51,7 +51,7 @@ class Contest:
             have_rows_won = _pace_of(rows) < _pace_of(self._whole)
             self._stage = _Stage.ROWS_WON if have_rows_won else _Stage.WHOLE_CALLS_WON
             if is_lost and not have_rows_won:
-                scheduler.wake()
+                scheduler.note_lost_try()
         return self._stage in (_Stage.TRYING_ROWS, _Stage.ROWS_WON)
 
     def _is_too_slow(self) -> bool:
@@ -93,8 +93,8 @@ class Offloading:
             whole.planned_pace = None
         self._joiners = joiners
         beats_rows = pool.clock.passes >= self._rows_until and self._is_faster_than(rows)
-        if beats_rows and not self._beats_rows and pool.scheduler.is_slower:
-            pool.scheduler.wake()
+        if beats_rows and not self._beats_rows:
+            pool.scheduler.note_other_way()
         self._beats_rows = beats_rows
         return beats_rows
 

@@ -201,7 +201,7 @@ class Router:
         last = self._evaluated.get(id(module), 0)
         self._evaluated[id(module)] = passes
         if passes >= last + _EVALUATION_GAP:
-            self._pool.scheduler.num_evaluations += 1
+            self._pool.scheduler.note_evaluation()
             self._tell_all(Event.LEFT)
 
     # The script's backward passes.

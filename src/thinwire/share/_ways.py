@@ -138,8 +138,8 @@ class ModelWays:
         window = self._whole.loop.length
         # More calls share one exchange in a longer window, as after Ultralytics' warm-up.
         has_changed = mode is not self._mode or window > self._longest_window
-        if has_changed and self._pool.scheduler.is_slower:
-            self._pool.scheduler.wake()
+        if has_changed:
+            self._pool.scheduler.note_other_way()
         self._longest_window = max(self._longest_window, window)
         self._mode = mode
         return mode

@@ -252,7 +252,7 @@ class Checks:
 
     def ask_for_trials(self) -> None:
         """Have the cut tried anew before any further division."""
-        self.schedule.revision += 1
+        self._pool.scheduler.note_doubt(self._agenda)
 
     def update(self, state: State, plan: Callable[[], Plan]) -> list[Replica]:
         """Bring the standings up to date, and return the joiners that are free. May block.
@@ -273,7 +273,8 @@ class Checks:
             self._judge(replica, check)
         replicas.retrain(state)
         changes = replicas.history.note(state), replicas.num_effects, weakref.ref(replicas.stream)
-        self.schedule.revision += self._changes not in (None, changes)
+        if self._changes not in (None, changes):
+            self.ask_for_trials()
         self._changes = changes
         is_due = pool.scheduler.is_check_due(self._agenda, plan().has_zeros)
         for replica in admitted:
@@ -322,21 +323,20 @@ class Checks:
         precision = Precision(bits if bits >= 16 else 2 * bits)
         check = Check(self._replicas, tested, terms, precision, schedule.revision)
         self._open.update(dict.fromkeys(tested, check))
-        if schedule.needs_trials:
-            schedule.restart(self._pool.clock.passes)
+        self._pool.scheduler.note_check(self._agenda)
         return check
 
     def note_parts(self, replicas: Iterable[Replica]) -> None:
         """Note that these joiners have a part in the present step."""
         step = self._pool.clock.passes + 1
-        self.schedule.note(step - 1, is_divided=True)
+        self._pool.scheduler.note_step_of(self._agenda, is_divided=True)
         for replica in replicas:
             steps = self._standings[replica].steps
             steps[1:] = [step] if steps else [step, step]
 
     def _is_free(self, replica: Replica) -> bool:
         has_seat = not self._pool.fixed or self._pool.part_of(replica.peer) > 0
-        is_resting = _time.now() < replica.rests_until
+        is_resting = self._pool.scheduler.is_resting(replica)
         return has_seat and replica.peer.is_free and not (replica.is_refused or is_resting)
 
     def _deadline(self, replica: Replica, check: Check) -> float:
@@ -418,7 +418,7 @@ class Checks:
             return
         if verdict.plan is not None:
             check.adopt(verdict.plan)
-            self.schedule.tried = check.revision
+            self._pool.scheduler.note_trials_passed(self._agenda)
             if verdict.plan.cut is None and (suspects := self._suspects(replica, check)):
                 self._pool.say_once(f"the split of {self._replicas.name} no longer fits{suspects}")
         if verdict.problem:

@@ -136,7 +136,7 @@ class Pool:
                 self._remove(self.peers[name])
             self.peers[name] = Peer(name, SharedLink(link) if partner.expected else link)
             self._tell_silence(self.peers[name])
-            self.scheduler.wake()
+            self.scheduler.note_joiner(name)
             for text in self.reasons.lines:
                 self.peers[name].tell(Note(text=text))
         return list(self.peers.values())

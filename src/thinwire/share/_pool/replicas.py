@@ -15,7 +15,6 @@ import torch
 
 from thinwire._base.allocator import keep_freed_memory
 from thinwire._base.printing import printable
-from thinwire.share import _time
 from thinwire.share._dealing.precision import (
     CPU_COPYING,
     GPU_COPYING,
@@ -60,7 +59,6 @@ class Replica:
         max_rows: The most rows that the joiner's memory is thought to hold.
         failures: The tasks in a row that have failed.
         bits_behind: The bits for each weight that it has got since its last task.
-        rests_until: Before this time it doesn't get all weights again. `rest` is the next pause.
     """
 
     peer: Peer
@@ -72,8 +70,6 @@ class Replica:
     max_rows: float = math.inf
     failures: int = 0
     bits_behind: int = 0
-    rests_until: float = 0.0
-    rest: float = 0.0
 
 
 class Replicas:
@@ -373,8 +369,7 @@ class Replicas:
                 waiting.append(replica)
             else:
                 replica.version = None
-                replica.rests_until = _time.now() + replica.rest
-                replica.rest = min(PATIENCE, 4 * replica.rest + 1)
+                self.pool.scheduler.note_behind(replica, replica.peer.name)
         return waiting
 
     def _update(

@@ -9,15 +9,19 @@ from __future__ import annotations
 import itertools
 import math
 import statistics
+import weakref
 from collections import Counter, deque
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 
+from thinwire._base import log
+from thinwire.share import _time
 from thinwire.share._checking.schedule import Schedule
 from thinwire.share._dealing.clock import SAMPLES, Clock
 from thinwire.share._dealing.dealer import MIN_GAIN
 from thinwire.share._transport.peer import Peer
+from thinwire.units import format_time
 
 _RESTS = (1, 5, 13, 29, 61, 125, 253, 509, 1021)
 """The steps for which a workload stays alone after each plan in a row that saves no time.
@@ -61,6 +65,9 @@ _CHEAPEST_ATTEMPT = 0.08
 
 _MOST_DOUBLINGS = 3
 """Each failed attempt in a row doubles the shortest rest, which so grows from 8 s to a minute."""
+
+_LONGEST_BEHIND = 600.0
+"""The most seconds for which a joiner's copy rests, after it has fallen behind again and again."""
 
 _WARM_UP = 4
 """Steps that are watched before a rest ends, so that the ways know the script's present habits."""
@@ -122,9 +129,19 @@ class _Balance:
     saved: float
 
 
+@dataclass(frozen=True)
+class _Behind:
+    """Until when a joiner's copy of a model rests, and the seconds of its next rest."""
+
+    until: float = 0.0
+    next_seconds: float = 0.0
+
+
 @dataclass(eq=False)
 class Agenda:
     """What the scheduler remembers of one workload. The workload holds it, so both end together.
+
+    Only the scheduler writes to it.
 
     Attributes:
         checks: When its joiners are checked again.
@@ -186,13 +203,12 @@ class Scheduler:
         counts: The number of steps in each state so far.
         is_slower: Whether shared steps have ever been slower than the first host's own.
         is_in_doubt: Whether the last ones seemed so, and the first host is being timed again.
-        num_evaluations: How often the script has evaluated. Each time calls for a check.
     """
 
     def __init__(self, clock: Clock, is_fixed: bool, joiners: Mapping[str, Peer]):
         self.counts: Counter[StepState] = Counter()
         self.is_slower = False
-        self.num_evaluations = 0
+        self._num_evaluations = 0
         self._clock = clock
         self._is_fixed = is_fixed
         self._joiners = joiners
@@ -206,6 +222,8 @@ class Scheduler:
         self._pause = _SHORTEST_PAUSE
         self._own_step = math.inf
         self._num_failed = 0
+        self._behind: weakref.WeakKeyDictionary[object, _Behind] = weakref.WeakKeyDictionary()
+        self._last_state: StepState | None = None
 
     # Before a pass.
 
@@ -222,6 +240,10 @@ class Scheduler:
         """Whether a workload rests or is refused, whatever the rest of the run does."""
         return self._holds(agenda.refusal) or self._holds(agenda.rest)
 
+    def is_resting(self, replica: object) -> bool:
+        """Whether a joiner's copy that has fallen behind must still wait for all weights."""
+        return replica in self._behind and _time.now() < self._behind[replica].until
+
     def has_paid_lately(self, agenda: Agenda) -> bool:
         """Whether one of the last few steps had a plan that saved time."""
         return agenda.paid_work > 0 and self._clock.passes <= agenda.paid_at + _RECENT
@@ -237,7 +259,7 @@ class Scheduler:
 
     def is_check_due(self, agenda: Agenda, has_zeros: bool) -> bool:
         """Whether the joiners that have passed need a check again. Ask once in each pass."""
-        is_due = agenda.checks.is_due(self._clock.passes, self.num_evaluations, has_zeros)
+        is_due = agenda.checks.is_due(self._clock.passes, self._num_evaluations, has_zeros)
         return is_due or agenda.checks.needs_trials
 
     def decide(self, agenda: Agenda, readiness: Readiness) -> StepState:
@@ -296,6 +318,23 @@ class Scheduler:
         if self._clock.passes > agenda.rest.until + _RESTS_FORGOTTEN:
             agenda.num_rests = 0
 
+    def note_step_of(self, agenda: Agenda, is_divided: bool) -> None:
+        """Count the present step towards a workload's next check."""
+        agenda.checks.note(self._clock.passes, is_divided)
+
+    def note_doubt(self, agenda: Agenda) -> None:
+        """The plan of the last trials may no longer hold."""
+        agenda.checks.revision += 1
+
+    def note_check(self, agenda: Agenda) -> None:
+        """A check begins."""
+        if agenda.checks.needs_trials:
+            agenda.checks.restart(self._clock.passes)
+
+    def note_trials_passed(self, agenda: Agenda) -> None:
+        """Trials since the last doubt have found a plan."""
+        agenda.checks.tried = agenda.checks.revision
+
     def note_cancelled_check(self, agenda: Agenda) -> None:
         """The same call of each step may get no backward pass, so the next check takes another."""
         agenda.num_cancelled += 1
@@ -312,6 +351,7 @@ class Scheduler:
         agenda.num_rests += 1
         agenda.balances.clear()
         agenda.rest = Rest(state, self._clock.passes + length, list(self._joiners.values()))
+        self._log(f"a rest of {length} steps, after an attempt that has lost {steps_lost:.2g}")
         self.note(state)
 
     def wait_for_other_joiners(self, agenda: Agenda) -> None:
@@ -331,8 +371,38 @@ class Scheduler:
         if state is None:
             state = StepState.OBSERVED if self._joiners else StepState.NO_FREE_JOINER
         self.counts[state] += 1
+        if state is not self._last_state:
+            self._last_state = state
+            self._log(f"{state.value} ({self._describe_times()})")
         self._state = None
         self._clock.passes += 1
+
+    # What else has happened.
+
+    def note_evaluation(self) -> None:
+        """The script has evaluated, which calls for a check."""
+        self._num_evaluations += 1
+
+    def note_joiner(self, name: str) -> None:
+        """A joiner has connected."""
+        self._wake(f"{name} has come")
+
+    def note_other_way(self) -> None:
+        """The next steps would be divided in another way than those that were timed."""
+        if self.is_slower:
+            self._wake("another way of dividing may be faster")
+
+    def note_lost_try(self) -> None:
+        """The last shared steps have only tried a way, which has been given up."""
+        if self.is_in_doubt:
+            self._wake("the slow steps were only a try of another way")
+
+    def note_behind(self, replica: object, name: str) -> None:
+        """A joiner's copy of a model needs all weights again. Each time, it waits longer."""
+        seconds = self._behind.get(replica, _Behind()).next_seconds
+        next_seconds = min(_LONGEST_BEHIND, 4 * seconds + 1)
+        self._behind[replica] = _Behind(_time.now() + seconds, next_seconds)
+        self._log(f"{name} has fallen behind, and rests for {seconds:g} s")
 
     # The measured steps.
 
@@ -375,8 +445,17 @@ class Scheduler:
         if self._clock.passes + num_steps > self._rest.until:
             self._rest = Rest(state, self._clock.passes + num_steps)
 
-    def wake(self) -> None:
+    def _log(self, text: str) -> None:
+        log.note(f"step {self._clock.passes + 1}: {text}")
+
+    def _describe_times(self) -> str:
+        own = format_time(self._own_step) if self._own_step < math.inf else "not timed"
+        shared = ", ".join(format_time(seconds) for *_, seconds in self._judged) or "not timed"
+        return f"joiners: {len(self._joiners)}; last step alone: {own}; shared: {shared}"
+
+    def _wake(self, reason: str) -> None:
         """End the run's rest, since sharing may now be faster than it was."""
+        self._log(f"sharing gets a new chance, since {reason}")
         self._rest = _NO_REST
         self._pause = _SHORTEST_PAUSE
         self._num_failed = 0
@@ -414,9 +493,9 @@ class Scheduler:
         if self._is_fixed or has_newcomer or saved is None:
             balances.clear()
             return 0.0
-        if balances and balances[-1].num_evaluations == self.num_evaluations:
+        if balances and balances[-1].num_evaluations == self._num_evaluations:
             return 0.0
-        balances.append(_Balance(self._clock.passes, self.num_evaluations, saved))
+        balances.append(_Balance(self._clock.passes, self._num_evaluations, saved))
         num_losing = sum(
             earlier.saved - later.saved > MIN_GAIN * (later.step - earlier.step) * self._own_step
             for earlier, later in itertools.pairwise(balances)
@@ -453,5 +532,9 @@ class Scheduler:
             self._pause = min(2 * self._pause, _LONGEST_PAUSE)
             steps_lost = -statistics.median(savings) * _JUDGED / alone[-1]
             length = max(self._pause, self._rest_after_failure(steps_lost))
+            self._log(
+                f"a rest of {length} steps, since {_JUDGED} shared ones took "
+                f"{format_time(sum(shared))}, against {format_time(sum(alone))} alone"
+            )
             self.stay_alone(StepState.SLOWER, length)
             self._judged.clear()

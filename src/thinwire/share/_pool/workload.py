@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
+from thinwire._base import log
 from thinwire.share import _time
 from thinwire.share._checking.schedule import EVERY
 from thinwire.share._checking.signs import GraphSizes, NewGraphError
@@ -104,6 +105,7 @@ class Workload:
         self._scheduler = pool.scheduler
         self._graphs = GraphSizes()
         self._num_surprises = 0
+        self._has_paid = False
         self._is_offloaded = False
         self._overhead_at_rest = 0.0
         self._num_divided_at_rest = 0
@@ -212,7 +214,7 @@ class Workload:
 
     def count_whole(self) -> None:
         """Count the present step, which is undivided."""
-        self.checks.schedule.note(self.pool.clock.passes, is_divided=False)
+        self._scheduler.note_step_of(self._agenda, is_divided=False)
 
     def note_whole(self, work: float, seconds: float) -> None:
         """Note the time of an undivided pass, which stands in until parts have been timed."""
@@ -237,6 +239,7 @@ class Workload:
         if is_offloaded:
             saves_time = is_worth_offloading(seconds, alone)
         saves_time |= self.pool.fixed
+        self._log_plan(seconds, speeds, whole, saves_time)
         self.planned_pace = (seconds if saves_time else alone) / whole
         num_rests = self._agenda.num_rests
         # The first attempt has admitted the joiners and loaded libraries, which no later one does.
@@ -245,6 +248,24 @@ class Workload:
         if self._agenda.num_rests > num_rests:
             self._begin_rest(speeds, whole)
         return saves_time
+
+    def _log_plan(self, seconds: float, speeds: Sequence[Speed], whole: float, pays: bool) -> None:
+        def describe() -> str:
+            joiners = ", ".join(f"{x.pace * whole:.3g} s + {x.delay:.3g} s" for x in speeds[1:])
+            return (
+                f"step {self.pool.clock.passes + 1}: a plan for {self.replicas.name} takes "
+                f"{seconds:.3g} s, against {speeds[0].seconds(whole):.3g} s alone (joiners' whole "
+                f"pass + link: {joiners}; dividing: {self.speeds.cost:.3g} s; "
+                f"{self.precision.bits} bits)"
+            )
+
+        if self.pool.fixed:  # its speeds only stand for the parts
+            return
+        if pays and self._has_paid:
+            log.detail(describe)
+        else:
+            log.note(describe())
+        self._has_paid = pays
 
     @property
     def _is_attempt(self) -> bool:

@@ -128,7 +128,8 @@ class SharedTrainer:
         elif self._training is None or self._training.workload.is_refused:
             pool.scheduler.note(StepState.REFUSED)
         elif pool.poll():
-            pool.scheduler.num_evaluations += not self._trainer.model.training
+            if not self._trainer.model.training:
+                pool.scheduler.note_evaluation()
             self._works = {pool.name: sum(map(cost_of, self._batches))}
             self._start = self._now()
             self._is_dividing = self._training.workload.may_share()
