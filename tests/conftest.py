@@ -48,6 +48,11 @@ else:
     programs = (sys.modules.get("warm") or module_at(HERE / "warm.py")).programs
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    """A survived error fails its test."""
+    config.pluginmanager.import_plugin("survived_errors")
+
+
 def pytest_sessionstart(session: pytest.Session) -> None:
     """Processes of tests, and the workers of pytest-xdist, are forked with torch imported."""
     # Where a shell has started this in the background, Ctrl-C is ignored, and by all it starts.

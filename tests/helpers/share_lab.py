@@ -31,6 +31,8 @@ from pathlib import Path
 import pytest
 import torch
 
+from thinwire._base import log
+
 JOINERS = ("bob", "carol", "dave")
 DEADLINE = 900
 LIVES = 100
@@ -154,7 +156,11 @@ class Lab:
         (folder / "train.py").write_text("\n".join(map(textwrap.dedent, texts)))
         settings = dict(more, parts=parts, bits=bits, hosts=len(parts) if parts else hosts)
         settings.setdefault("local", "SHARE_LAB_LOCAL" in os.environ and not more.get("rate"))
-        print(json.dumps([str(folder), settings, restart]), file=self._server.stdin, flush=True)
+        print(
+            json.dumps([log.path(), str(folder), settings, restart]),
+            file=self._server.stdin,
+            flush=True,
+        )
         codes = json.loads(self._server.stdout.readline())
         logs = {path.stem: path.read_text() for path in folder.glob("*.log")}
         assert codes == [0, 0], "\n".join(f"== {name}\n{text}" for name, text in logs.items())
@@ -178,9 +184,10 @@ def _fork(folder, host, around, rate=None, has_local=False):
         signal.alarm(DEADLINE)
         torch.set_num_threads(1)  # else autograd's threads race to make the child's thread pool
         os.chdir(folder / host)
-        log = os.open(folder / f"{host}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+        log.attach(log.path(), host)
+        output = os.open(folder / f"{host}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         for stream in (1, 2):
-            os.dup2(log, stream)
+            os.dup2(output, stream)
         models, starts, records = [], [], []
 
         def track(model):
@@ -307,5 +314,6 @@ if __name__ == "__main__":
     pending.STALL = 60.0
     gc.freeze()
     for line in sys.stdin:
-        path, *job = json.loads(line)
+        log_file, path, *job = json.loads(line)
+        log.attach(log_file, "lab")
         print(json.dumps(_run(Path(path), *job)), flush=True)

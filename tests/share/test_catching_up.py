@@ -10,7 +10,10 @@ import torch
 from torch import nn
 
 from thinwire.share import _time
+from thinwire.share._dealing.dealer import deal_rows, duration
 from thinwire.share._dealing.precision import Load, Precision
+from thinwire.share._dealing.speeds import Speeds
+from thinwire.share._pool.planning import Planning
 from thinwire.share._pool.pool import Pool
 from thinwire.share._pool.replicas import Replicas
 from thinwire.share._script.state import State
@@ -61,9 +64,9 @@ class Joiner:
 
 
 class Run:
-    def __init__(self, names=("bob", "carol"), local=()):
+    def __init__(self, names=("bob", "carol"), local=(), bits=None):
         self.joiners = {name: Joiner() for name in names}
-        settings = Sharing(local_joiners=len(local))
+        settings = Sharing(local_joiners=len(local), bits=bits)
         self.pool = Pool(settings, "first", print, deque(self.joiners.items()), lambda: None)
         self.pool.poll()
         torch.manual_seed(0)
@@ -172,3 +175,22 @@ def test_the_precision_is_chosen_for_the_link_that_the_working_joiners_share():
     assert run.replicas.rates(replicas) == [2.5e7] * 4
     waits = run.replicas.waits(load, Precision(32), replicas[:2])
     assert math.isclose(sum(waits), 2 * (2 * 0.8 - 0.7))
+
+
+@pytest.mark.parametrize(("idle", "bits", "less"), [(3, 4, 7), (3, 32, 0), (20, 4, 0)])
+def test_a_returning_joiners_share_leaves_time_to_catch_up_if_a_step_has_any(idle, bits, less):
+    """A sample takes 10 ms, three missed changes 0.07 s, and all weights more than the step."""
+    run = Run(bits=bits)
+    run.replicas.rates = lambda working: [1e5] * len(working)
+    run.replicas.waits = lambda _, __, working: [0.0] * len(working)
+    run.send("bob", "carol")
+    for _ in range(idle):
+        run.step()
+        run.send("bob", bits=bits)
+    measured = Speeds()
+    measured.note_own(1, 0.01)
+    _, speeds = Planning(run.replicas, measured).hosts_for(
+        list(run.by_name.values()), 30, 30, lambda _, x, __: duration(x, deal_rows(30, 30, x, 1))
+    )
+    _, bob, carol = deal_rows(30, 30, speeds, 1)
+    assert bob - carol == pytest.approx(less, abs=1)

@@ -280,3 +280,40 @@ def test_a_transform_of_each_sample_is_not_searched_for_weights(share):
     output = share(script).output
     assert "read Net" in output
     assert "read Identity" not in output
+
+
+def test_checks_time_a_first_host_whose_batches_are_all_offloaded(share):
+    script = """
+        from thinwire.share._dealing.speeds import Speeds
+        from thinwire.share._pool import checks
+        checks._MAX_BRIEF = 0
+        def note(speeds, work, seconds, plain=Speeds.note_own):
+            if ENGINE.pool.clock.passes > 40:
+                print("timed:", seconds)
+            plain(speeds, work, seconds)
+        Speeds.note_own = note
+        SLOWNESS = 0.25
+        Kernels.work = lambda x, plain=Kernels.work: plain(24 * x)
+        torch.randn = lambda steps, *_, plain=torch.randn: plain(steps, 1, 8)
+        train(Net(8, 4), 70)
+    """
+    result = share(script)
+    result.is_pythons(part=0.6, says="computes each batch of Net whole")
+    times = [float(line.split()[1]) for line in result.output.splitlines() if "timed:" in line]
+    assert times == [pytest.approx(0.2, rel=0.1)]
+
+
+def test_a_joiners_wait_for_unused_weights_does_not_hide_its_gpus_time(share):
+    script = """
+        from thinwire.share._dealing.speeds import Speeds
+        def note(speeds, joiner, work, seconds, elapsed, plain=Speeds.note_part):
+            print("computed:", seconds)
+            plain(speeds, joiner, work, seconds, elapsed)
+        Speeds.note_part = note
+        net = Net(8, 4)
+        net.unused = nn.ParameterList(torch.zeros(1 << 16) for _ in range(4))
+        train(net, 8)
+    """
+    result = share(script, parts=(1, 1), bits=32, rate=1e7)
+    times = [float(line.split()[1]) for line in result.output.splitlines() if "computed:" in line]
+    assert min(times) >= 0.1

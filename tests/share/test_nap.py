@@ -155,7 +155,7 @@ def test_a_joiner_too_slow_for_offloading_does_not_keep_the_router_awake(share):
     script = """
         from thinwire.share._pool.workload import Workload
         plain = Workload.is_worth
-        Workload.is_worth = lambda self, seconds, *more: plain(self, 10 * seconds, *more)
+        Workload.is_worth = lambda self, seconds, *x, **y: plain(self, 10 * seconds, *x, **y)
         train(track(Net(8, 4)), 300)
     """
     result = share(script)

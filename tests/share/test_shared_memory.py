@@ -1,5 +1,7 @@
 """Local joiners: exact values through shared memory, in each way, and what may go wrong with it."""
 
+import re
+
 import pytest
 from share_lab import CHAOS, Lab
 from simulated_card import needs_card
@@ -272,3 +274,17 @@ def test_local_joiners_are_killed_frozen_and_cut_off_at_random_points(share, way
     print(len(kinds), "accidents")
     assert set(kinds) == {"kill", "freeze", "cut"}
     result.is_pythons(part=0.02)
+
+
+@needs_card
+def test_a_local_joiners_gpu_holds_only_a_part_of_the_weights_twice(share):
+    script = """
+        buckets.GROUP = 1 << 23
+        def read(*args, plain=stream.Reference.read):
+            print("bytes:", (vector := plain(*args)).nbytes, flush=True)
+            return vector
+        stream.Reference.read = read
+        train(steps=4)
+    """
+    sizes = re.findall(r"bytes: (\d+)", (share(GPU, script).folder / "bob.log").read_text())
+    assert max(map(int, sizes)) < WEIGHTS / 2

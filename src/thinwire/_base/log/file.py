@@ -90,6 +90,10 @@ class LogFile(logging.Handler):
         with self.lock or contextlib.nullcontext():
             return any(record.text == text for record in records_in(self._read(0)))
 
+    def close_file(self) -> None:
+        """Unlike `close`, this is only ever called by thinwire."""
+        self._file.close()
+
     def _size(self) -> int:
         return os.fstat(self._file.fileno()).st_size
 

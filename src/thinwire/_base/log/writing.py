@@ -70,6 +70,7 @@ def attach(name: str, process: str, say: Callable[[str], None] | None = None) ->
     global _file, _say, _process
     if _file is not None:
         logger.removeHandler(_file)
+        _file.close_file()
     _file = None
     _say = say
     _process = process
@@ -159,7 +160,7 @@ def received(host: str, record: Record) -> None:
 
 def follow() -> list[Record]:
     """The new records of all of this host's processes. Names the log if one is an error."""
-    with contextlib.suppress(OSError):
+    with contextlib.suppress(OSError, ValueError):
         records = [x for x in _file.news() if x.text != _NAMED] if _file else []
         if any(record.level >= logging.ERROR for record in records):
             _name_file()

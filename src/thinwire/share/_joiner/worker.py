@@ -28,8 +28,14 @@ from thinwire.share._script.trees import detached, load, map_tensors, tensors_of
 from thinwire.share._transport.buckets import checksums, do_differ, spans_of
 from thinwire.share._transport.codec import load_kernels
 from thinwire.share._transport.messages import Done, Resume, Work
-from thinwire.share._transport.overlap import Values, arriving, await_weights, leaving
-from thinwire.share._transport.stream import JOINER_PARTS, GradientStream, Parcel, Reference
+from thinwire.share._transport.overlap import (
+    Values,
+    arriving,
+    await_weights,
+    lacks_weights,
+    leaving,
+)
+from thinwire.share._transport.stream import GradientStream, Parcel, Reference
 
 _MAX_KINDS = 16
 
@@ -191,7 +197,9 @@ class Worker:
 
     def state_after_pass(self) -> State:
         """Read what a pass may have changed. A card goes on computing meanwhile."""
-        await_weights()
+        if lacks_weights():
+            finished(self.device)  # or the time in which a GPU still computes would count as a wait
+            await_weights()
         began = _time.now()
         self._after = []
         for group in self._reference.groups:
@@ -307,8 +315,7 @@ class Worker:
             self.params = [self.state.get(path) for path in changes.trained]
             shapes = [param.shape for param in self.params]
             spans = spans_of(shapes, list(changes.trained.values()), full_bucket)
-            # Small groups hide a link. Through shared memory they would only cost launches.
-            self._reference = Reference(spans, self.params, 1 if self._is_exact else JOINER_PARTS)
+            self._reference = Reference(spans, self.params)
             self._gradients.clear()
             self._given.clear()
             self.kept = 0, []

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Sequence
 
-from thinwire.share._dealing.dealer import Speed
+from thinwire.share._dealing.dealer import MIN_GAIN, Speed
 from thinwire.share._dealing.precision import Load, Precision
 from thinwire.share._dealing.speeds import Speeds
 from thinwire.share._pool.replicas import Replica, Replicas
@@ -34,9 +34,17 @@ class Planning:
         self._working: Sequence[Replica] = []
 
     def hosts_for(
-        self, passed: Sequence[Replica], work: float, piece: float, seconds: PlanSeconds
+        self,
+        passed: Sequence[Replica],
+        work: float,
+        piece: float,
+        seconds: PlanSeconds,
+        is_repeated: bool = False,
     ) -> tuple[Sequence[Replica], list[Speed]]:
-        """The joiners for a pass, and all hosts' speeds. A piece has at most the work `piece`."""
+        """The joiners for a pass, and all hosts' speeds. A piece has at most the work `piece`.
+
+        With `is_repeated` the speeds serve for several calls, and leave out what happens only once.
+        """
         pool = self._pool
         if parts := pool.settings.parts:
             self.precision = self._precision_for(passed, self._load(passed, work, piece))
@@ -58,7 +66,28 @@ class Planning:
                 self._speeds.shift_delay(replica, added)
         self.precision = precision
         self._working = working
-        return working, speeds
+        return working, speeds if is_repeated else self._with_catching_up(speeds, work, seconds)
+
+    def _with_catching_up(
+        self, speeds: list[Speed], work: float, seconds: PlanSeconds
+    ) -> list[Speed]:
+        """A joiner that returns first needs the rounded changes that it has missed.
+
+        Its share is smaller by that time. But if it would then be of no use, it is planned with
+        all the same, and is late once. Otherwise it would only fall further behind.
+        """
+        working = self._working
+        missed = list(map(self._replicas.missed, working))
+        if self.precision.bits == 32 or not any(missed):  # exact weights need no earlier ones
+            return speeds
+        delayed = speeds[:1]
+        for speed, size, rate in zip(
+            speeds[1:], missed, self._replicas.rates(working), strict=True
+        ):
+            delayed.append(dataclasses.replace(speed, delay=speed.delay + size / rate))
+        end = seconds(working, delayed, self.precision)
+        pays = end + self._speeds.cost < (1 - MIN_GAIN) * speeds[0].seconds(work)
+        return delayed if pays and all(speed.delay < end for speed in delayed) else speeds
 
     def _foresee(
         self, joiners: Sequence[Replica], work: float, piece: float

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import functools
 import math
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
@@ -106,7 +107,7 @@ class Workload:
         self._graphs = GraphSizes()
         self._num_surprises = 0
         self._has_paid = False
-        self._is_offloaded = False
+        self._is_idle = False
         self._overhead_at_rest = 0.0
         self._num_divided_at_rest = 0
 
@@ -219,21 +220,34 @@ class Workload:
     def note_whole(self, work: float, seconds: float) -> None:
         """Note the time of an undivided pass, which stands in until parts have been timed."""
         is_resting = self.pool.clock.passes <= self._agenda.rest.until
-        if not self.num_divided or is_resting or self._is_offloaded:
+        if not self.num_divided or is_resting or self._is_idle:
             self.speeds.note_own(work, seconds)
+
+    def timing_whole(self, work: float, share: float = 1.0) -> Callable[[float], None]:
+        """`note_whole` for this share of a pass that a GPU has yet to end. It keeps no model."""
+        return functools.partial(_note_whole, weakref.ref(self), work, share)
 
     def pays(self, speeds: Sequence[Speed], works: Sequence[float], whole: float) -> bool:
         """Whether to divide the work `whole` like this. If not, say why, and rest for a while."""
         seconds = duration(speeds, works) + self.speeds.cost
         self.exchange_pace = self.speeds.cost / whole or self.exchange_pace
-        self._is_offloaded = not works[0]
-        is_alone = self._is_offloaded and sum(map(bool, works)) == 1
-        return self.is_worth(seconds, speeds, whole, is_alone) and any(works[1:])
+        is_alone = not works[0] and sum(map(bool, works)) == 1
+        return self.is_worth(seconds, speeds, whole, is_alone, not works[0]) and any(works[1:])
 
     def is_worth(
-        self, seconds: float, speeds: Sequence[Speed], whole: float, is_offloaded: bool = False
+        self,
+        seconds: float,
+        speeds: Sequence[Speed],
+        whole: float,
+        is_offloaded: bool,
+        is_idle: bool,
     ) -> bool:
-        """As `pays`, for a plan of so many seconds. In an offloaded one, one joiner does all."""
+        """As `pays`, for a plan of so many seconds.
+
+        In an offloaded plan, one joiner does all. `is_idle` tells that the first host does nothing,
+        so that only undivided passes show its speed.
+        """
+        self._is_idle = is_idle
         alone = speeds[0].seconds(whole)
         saves_time = seconds < (1 - MIN_GAIN) * alone
         if is_offloaded:
@@ -498,3 +512,10 @@ class Workload:
 def _tell_at_once(replicas: Replicas, error: Exception, for_now: bool) -> None:
     certainty = Certainty.FOR_NOW if for_now else Certainty.FOR_GOOD
     replicas.tell_alone(describe_obstacle(error), certainty)
+
+
+def _note_whole(
+    reference: weakref.ref[Workload], work: float, share: float, seconds: float
+) -> None:
+    if workload := reference():
+        workload.note_whole(work, share * seconds)

@@ -46,6 +46,11 @@ class _Awaited(nn.Parameter):
             return func(*args, **(kwargs or {}))
 
 
+def lacks_weights() -> bool:
+    """Whether `await_weights` has anything to wait for."""
+    return bool(_awaited)
+
+
 def await_weights() -> None:
     """Receive the values of the parameters that no pass has asked for. Blocks."""
     while _awaited:

@@ -56,7 +56,8 @@ _COMPILED_FROM = 1 << 22
 JOINER_PARTS = 8
 """A joiner's groups are small, since it computes while the others are on the link.
 
-Each takes some 70 launches in a step, so more of them would hold up a fast GPU.
+Small groups also need little of its GPU's memory. But each takes some 70 launches in a step, so
+more of them would hold up a fast GPU.
 """
 
 _SAMPLED = 32

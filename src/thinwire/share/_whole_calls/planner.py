@@ -102,7 +102,9 @@ class CallPlanner:
             return speeds[0].seconds(work) * (in_calls or deal_window(length, times, may_wait)[1])
 
         whole = work * (2 if is_delayed else self._loop.length)
-        replicas, speeds = workload.planning.hosts_for(replicas, whole, work, seconds_with)
+        replicas, speeds = workload.planning.hosts_for(
+            replicas, whole, work, seconds_with, is_repeated=True
+        )
         hosts = [None, *replicas]
         if workload.pool.fixed:
             return [hosts[index] for index in self._by_parts(hosts, speeds, min(left, HORIZON))]
@@ -117,7 +119,9 @@ class CallPlanner:
             else deal_window(min(left, HORIZON), times, may_wait)
         )
         seconds = seconds_with(replicas, speeds, workload.precision) / length
-        is_worth = workload.is_worth(seconds, speeds, work, is_offloaded=length == 1)
+        is_worth = workload.is_worth(
+            seconds, speeds, work, is_offloaded=length == 1, is_idle=all(order)
+        )
         return [hosts[index] for index in order] if is_worth else []
 
     def _does_delay_win(
