@@ -6,6 +6,7 @@ import pytest
 from share_lab import Lab
 from simulated_card import needs_card
 
+from thinwire.share._pool.scheduler import StepState
 from warm import programs
 
 pytestmark = [pytest.mark.slow, pytest.mark.distributed]
@@ -24,8 +25,9 @@ def lab():
 @pytest.fixture
 def share(lab, tmp_path):
     def run(script, slowness=1, rate=CABLE):
-        base = BASE.replace("SLOWNESS", str(slowness))
-        return lab.run(tmp_path, base, script, parts=None, bits=None, rate=rate)
+        return lab.run(
+            tmp_path, f"SLOWNESS = {slowness}", BASE, script, parts=None, bits=None, rate=rate
+        )
 
     return run
 
@@ -43,30 +45,35 @@ class Net(nn.Sequential):
 net = track(Net(nn.Linear(8, 64), nn.Tanh(), nn.Linear(64, 4)))
 """
 
-LOOP = """
+
+def loop(steps=14, rows=24, loss='net(x, x[:, :4].argmax(1))["loss"]', backward=""):
+    return f"""
 optimizer = torch.optim.SGD(net.parameters(), 0.05)
-for x in torch.randn(200, 24, 8):
+for x in torch.randn({steps}, {rows}, 8):
     optimizer.zero_grad()
-    net(x, x[:, :4].argmax(1))["loss"].backward()
+    {loss}.backward({backward})
     optimizer.step()
 """
 
-TRAINER = """
+
+def trainer(steps=14, rows=12, window=2):
+    return f"""
 import transformers as hf
-args = hf.TrainingArguments("out", max_steps=200, per_device_train_batch_size=12, use_cpu=True,
-    gradient_accumulation_steps=2, save_strategy="no", report_to="none", disable_tqdm=True,
-    optim="sgd", learning_rate=0.05)
+args = hf.TrainingArguments("out", max_steps={steps}, per_device_train_batch_size={rows},
+    gradient_accumulation_steps={window}, save_strategy="no", report_to="none", disable_tqdm=True,
+    use_cpu=True, optim="sgd", learning_rate=0.05)
 points = [dict(x=x, labels=x[:4].argmax()) for x in torch.randn(240, 8)]
 hf.Trainer(net, args, train_dataset=points).train()
 """
 
-SCRIPTS = pytest.mark.parametrize("script", [LOOP, TRAINER], ids=["loop", "Trainer"])
+
+SCRIPTS = pytest.mark.parametrize("script", [loop, trainer], ids=["loop", "Trainer"])
 
 
 @SCRIPTS
 @pytest.mark.parametrize(("slowness", "part", "gain"), [(1, 1 / 2, 1.7), (2, 1 / 3, 1.3)])
 def test_a_joiner_gets_the_part_that_its_speed_earns(share, script, slowness, part, gain):
-    result = share(script, slowness)
+    result = share(script(steps=200), slowness)
     result.is_pythons(part=0.8 * part)
     assert result.part() <= part
     assert result.gain > gain
@@ -74,10 +81,19 @@ def test_a_joiner_gets_the_part_that_its_speed_earns(share, script, slowness, pa
     assert "unlike on one PC" not in result.output
 
 
+def assert_useless_and_cheap(result):
+    """An error that ends the sharing would be cheap too, so the reason must be the times."""
+    assert result.gain > 0.95
+    states = set(map(StepState, result.figures["step_states"]))
+    assert StepState.CHECKED in states
+    assert states & {StepState.NO_SPEED_UP, StepState.SLOWER}, states
+    assert StepState.REFUSED not in states
+
+
 @SCRIPTS
 @pytest.mark.parametrize(("slowness", "rate"), [(50, CABLE), (1, 500)], ids=["PC", "link"])
 def test_a_useless_joiner_costs_next_to_nothing(share, script, slowness, rate):
-    assert share(script, slowness, rate).gain > 0.95
+    assert_useless_and_cheap(share(script(steps=200), slowness, rate))
 
 
 BARS = """
@@ -91,7 +107,7 @@ Net.forward = lambda self, *x, plain=Net.forward: self.ask() or plain(self, *x)
 
 
 def test_a_joiner_shows_its_part_the_progress_and_the_gain_in_place_of_the_scripts_bars(share):
-    result = share(BARS + LOOP.replace("200", "80"))
+    result = share(BARS + loop(steps=80))
     log = (result.folder / "bob.log").read_text()
     after_check = log.partition("passed the check")[2]
     assert ("100/400" in log, "100/400" in after_check) == (True, False)
@@ -106,9 +122,9 @@ def test_a_joiner_shows_its_part_the_progress_and_the_gain_in_place_of_the_scrip
 @pytest.fixture
 def alone(lab, tmp_path):
     def run(*scripts):
-        base = BASE.replace("SLOWNESS", "1")
-        scripts = [script.replace("200", "14") for script in scripts]
-        result = lab.run(tmp_path, base, *scripts, parts=None, hosts=1, bits=None, rate=CABLE)
+        result = lab.run(
+            tmp_path, "SLOWNESS = 1", BASE, *scripts, parts=None, hosts=1, bits=None, rate=CABLE
+        )
         result.is_pythons(part=0)
         assert result.shared["seconds"] == result.python["seconds"]  # so no pass was added
         return [line for line in result.output.splitlines() if "second PC" in line]
@@ -119,7 +135,7 @@ def alone(lab, tmp_path):
 @SCRIPTS
 def test_a_run_that_nobody_has_joined_tells_the_most_that_an_equal_pc_gains(alone, script):
     step = "torch.optim.SGD.step = lambda *_, plain=torch.optim.SGD.step: spend(0.18) or plain(*_)"
-    [verdict] = alone(step, script)
+    [verdict] = alone(step, script())
     assert "may help: it could share 80 % of a step" in verdict
     assert len(verdict.split()) < 40
     assert "at most 1.66× as fast" in verdict
@@ -127,21 +143,22 @@ def test_a_run_that_nobody_has_joined_tells_the_most_that_an_equal_pc_gains(alon
 
 
 def test_a_run_to_which_a_pc_has_connected_tells_no_outlook(alone):
-    assert alone("HOST == 'first' and ENGINE.expect_joiner()", LOOP) == []
+    assert alone("HOST == 'first' and ENGINE.expect_joiner()", loop()) == []
 
 
-ACCUMULATING = """
+def accumulating(steps=14, rows=1, window=1):
+    return f"""
 optimizer = torch.optim.SGD(net.parameters(), 0.002, 0.9)  # a higher rate would amplify rounding
-for number, x in enumerate(torch.randn(200, ROWS, 8), 1):
+for number, x in enumerate(torch.randn({steps}, {rows}, 8), 1):
     net(x, x[:, :4].argmax(1))["loss"].backward()
-    if number % WINDOW == 0:
+    if number % {window} == 0:
         optimizer.step()
         optimizer.zero_grad()
 """
 
 
 def test_the_outlook_of_single_rows_that_accumulate_is_that_of_whole_calls(alone):
-    [verdict] = alone("Spend.pace = 0.5", ACCUMULATING.replace("ROWS", "1").replace("WINDOW", "4"))
+    [verdict] = alone("Spend.pace = 0.5", accumulating(steps=14, rows=1, window=4))
     assert "at most 1.71× as fast" in verdict
     assert verdict.endswith("with alternating batches")
 
@@ -154,7 +171,7 @@ class Net(nn.ModuleList):
         return {"loss": F.cross_entropy(x, labels)}
 net = Net(nn.Sequential() for _ in range(12))
 for layer in net:
-    layer.add_module(NAME, nn.Linear(8, 8))
+    layer.add_module("lora", nn.Linear(8, 8))
 track(net)
 """
 
@@ -170,8 +187,8 @@ track(net)
     ],
 )
 def test_whole_calls_go_by_the_hosts_speeds(share, window, slowness, part, gain):
-    loop = ACCUMULATING.replace("ROWS", "1").replace("WINDOW", str(window)).replace("200", "320")
-    result = share(LAYERED.replace("NAME", "'lora'") + loop, slowness)
+    script = accumulating(steps=320, rows=1, window=window)
+    result = share(LAYERED + script, slowness)
     assert result.part() == pytest.approx(part, rel=0.15)
     assert result.gain > gain
     assert result.figures["seconds_alone"] == pytest.approx(result.python["seconds"], rel=0.03)
@@ -186,8 +203,8 @@ def test_between_two_exact_ways_the_faster_one_stays(share, floor, gain):
 Spend.forward = staticmethod(lambda _, x: spend(0.01 * max(len(x), {floor})) or x.clone())
 Spend.backward = staticmethod(lambda _, x: spend(0.02 * max(len(x), {floor})) or x)
 """
-    loop = ACCUMULATING.replace("ROWS", "12").replace("WINDOW", "2").replace("200", "600")
-    result = share(spend + loop)
+    script = accumulating(steps=600, rows=12, window=2)
+    result = share(spend + script)
     result.is_pythons()
     assert result.gain > gain
 
@@ -198,8 +215,8 @@ def test_a_try_of_splitting_that_loses_goes_straight_back_to_alternating_batches
 import os
 Net.forward = lambda n, x, y, plain=Net.forward: vars(os).update(rows=len(x)) or plain(n, x, y)
 """
-    loop = ACCUMULATING.replace("ROWS", "12").replace("WINDOW", "2").replace("200", "300")
-    result = share(spend + loop + "    spend(0.4 * (vars(os).pop('rows', 12) < 12))")
+    script = accumulating(steps=300, rows=12, window=2)
+    result = share(spend + script + "    spend(0.4 * (vars(os).pop('rows', 12) < 12))")
     result.is_pythons()
     assert "trains alone" not in result.output
     assert result.gain > 1.38
@@ -210,28 +227,29 @@ Net.forward = lambda n, x, y, plain=Net.forward: vars(os).update(rows=len(x)) or
 def test_a_joiner_that_is_useless_for_whole_calls_costs_next_to_nothing(
     share, window, slowness, rate
 ):
-    loop = ACCUMULATING.replace("ROWS", "1").replace("WINDOW", str(window))
-    assert share(LAYERED.replace("NAME", "'lora'") + loop, slowness, rate).gain > 0.95
+    script = accumulating(steps=200, rows=1, window=window)
+    assert_useless_and_cheap(share(LAYERED + script, slowness, rate))
 
 
 OBSTACLES = {
-    "one sample. A batch of 2 or more would help. With --delay": LOOP.replace("24, 8", "1, 8"),
-    "one sample. With gradient_acc": TRAINER.replace("=12", "=1").replace("_steps=2,", "_steps=1,"),
-    "a batch of 16 or more": "net = Net(*net, nn.BatchNorm1d(4))" + LOOP.replace("24, 8", "12, 8"),
+    "one sample. A batch of 2 or more would help. With --delay": loop(rows=1),
+    "one sample. With gradient_acc": trainer(rows=1, window=1),
+    "a batch of 16 or more": "net = Net(*net, nn.BatchNorm1d(4))" + loop(rows=12),
     "lists of images do. With --delay": "net = Net(*net, nn.BatchNorm1d(4))\n"
     "Net.forward = lambda n, x, y, boxes, plain=Net.forward: plain(n, x, y)"
-    + LOOP.replace("24, 8", "12, 8").replace("argmax(1))", "argmax(1), torch.ones(5, 4))"),
+    + loop(rows=12, loss='net(x, x[:, :4].argmax(1), torch.ones(5, 4))["loss"]'),
     "no tensor that could be split": "Net.forward = lambda n: {'loss': n[0].bias.sum()}"
-    + LOOP.replace("net(x, x[:, :4].argmax(1))", "net()"),
-    "steps inside backward": "net[0].bias.register_post_accumulate_grad_hook(print)" + TRAINER,
-    "hook on 1 would": "seen = []\nnet[1].register_forward_hook(lambda *x: seen.append(x))" + LOOP,
-    "differentiates its gradient": LOOP.replace("backward()", "backward(create_graph=True)"),
-    "calls no nn.Module": LOOP.replace('net(x, x[:, :4].argmax(1))["loss"]', "net[0].bias.sum()"),
-    "3 % of a step of 24 s. The rest": LOOP + "    spend(23.28)",
-    "hardly more than an exchange": "Spend.pace = 1e-5" + LOOP,
+    + loop(loss='net()["loss"]'),
+    "steps inside backward": "net[0].bias.register_post_accumulate_grad_hook(print)" + trainer(),
+    "hook on 1 would": "seen = []\nnet[1].register_forward_hook(lambda *x: seen.append(x))"
+    + loop(),
+    "differentiates its gradient": loop(backward="create_graph=True"),
+    "calls no nn.Module": loop(loss="net[0].bias.sum()"),
+    "3 % of a step of 24 s. The rest": loop() + "    spend(23.28)",
+    "hardly more than an exchange": "Spend.pace = 1e-5" + loop(),
     "40 MB each way, or 5.31 MB in 4 bits, which takes too long even over 1 Gbit/s": ""
     "Spend.pace = 2e-4\nnet = Net(*net)\n"
-    "net.unused = nn.Parameter(torch.empty(10**7))" + LOOP,
+    "net.unused = nn.Parameter(torch.empty(10**7))" + loop(),
 }
 
 
@@ -247,7 +265,7 @@ def test_it_warns_of_a_kept_value(alone):
     script = """
 Net.forward = lambda n, x, y, plain=Net.forward: setattr(n, "last", x) or plain(n, x, y)
 """
-    assert "call also sets last. If that depends on the samples" in alone(script + LOOP)[1]
+    assert "call also sets last. If that depends on the samples" in alone(script + loop())[1]
 
 
 ON_A_CARD = """
@@ -306,8 +324,8 @@ OwnBackward._as_handed_over = lambda own, now, plain=OwnBackward._as_handed_over
     print("goes on" if own.has_begun else "begins") or plain(own, now)
 )
 """
-    loop = ACCUMULATING.replace("ROWS", "1").replace("WINDOW", "1").replace("200", "60")
-    result = share(counting + LAYERED.replace("NAME", "'lora'") + loop)
+    script = accumulating(steps=60, rows=1, window=1)
+    result = share(counting + LAYERED + script)
     num_passes = result.output.count("begins")
     assert num_passes > 20
     assert result.output.count("goes on") / num_passes == pytest.approx(pauses, abs=0.2)
