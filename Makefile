@@ -4,9 +4,10 @@ VENV := .venv
 WINE ?= build/wine
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip
-# Stamps: the library is installed; the tools of development are, too.
+# Stamps: the library is installed; the tools of development are, too; and so is MkDocs.
 RUNTIME := $(VENV)/.runtime
 READY := $(VENV)/.ready
+MKDOCS := $(VENV)/.mkdocs
 # PyPI's torch brings 4 GB of CUDA libraries, so PyTorch's CPU build is tried first, unless the machine
 # has an NVIDIA GPU or pip is configured with other sources. TORCH=cpu or TORCH=default overrides that.
 TORCH ?= auto
@@ -40,7 +41,7 @@ UV_PIP := $(OTHER_VENV)/bin/uv pip install --python $(OTHER_VENV)/bin/python
 VERSION_TESTS ?= tests/test_docs.py tests/share tests/split tests/integrations tests/run/test_unedited.py \
 	-k "not test_docs or (commands_of_a_page and tutorials)"
 
-.PHONY: help install demo compare test test-all test-rest test-share test-oldest test-windows unit lint check format docs figures bench clean
+.PHONY: help install demo compare test test-all test-rest test-share test-oldest test-windows unit lint check format docs site figures bench clean
 .DEFAULT_GOAL := help
 
 help: ## this list
@@ -90,12 +91,14 @@ format: $(READY) ## put the code into shape
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
-docs: $(READY) ## write the generated pages again, and build the manual as a site in build/site
-	$(PIP) install --quiet -r requirements.txt -r requirements-dev.txt -r requirements-docs.txt
+docs: $(MKDOCS) ## write the generated pages again, and build the manual as a site in build/site
 	$(BIN)/python tools/generate.py
 	$(BIN)/python tools/references.py
 	$(BIN)/python tools/concepts.py
 	$(BIN)/python tools/worth_it.py
+	$(BIN)/python tools/website.py
+
+site: $(MKDOCS) ## only build the site, from the pages as they are
 	$(BIN)/python tools/website.py
 
 figures: $(READY) ## train the default comparison and put its figures and picture into its guide
@@ -115,11 +118,16 @@ $(RUNTIME): requirements.txt pyproject.toml
 	@if $(WANTS_CPU); then $(INSTALL_CPU) --retries 0 --timeout 5 torch || echo "The CPU build of torch is not available: installing the default build."; fi
 	$(PIP) install -r requirements.txt
 	$(PIP) install --no-deps --no-build-isolation -e .
-	$(BIN)/python -c 'from thinwire.compress._native import kernels; kernels()'
+	$(BIN)/python -c 'from thinwire.compress._native import load_all; load_all()'
 	@touch $@
 
 # torchvision only imports beside the build of torch that it was made for.
 $(READY): $(RUNTIME) requirements-dev.txt
 	@if $(PIP) list --format freeze | grep '^torch==.*+cpu' >/dev/null; then $(INSTALL_CPU) torchvision; fi
 	$(PIP) install -r requirements.txt -r requirements-dev.txt
+	@touch $@
+
+# That file lists all that MkDocs adds, so pip needn't resolve the other pins again.
+$(MKDOCS): $(READY) requirements-docs.txt
+	$(PIP) install --quiet --no-deps --no-compile -r requirements-docs.txt
 	@touch $@

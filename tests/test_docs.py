@@ -29,7 +29,7 @@ import typer
 
 HOUSE = Path(__file__).parents[1]
 DOCS = HOUSE / "docs"
-PAGES = [HOUSE / f"{name}.md" for name in ("README", "CONTRIBUTING", "CHANGELOG")]
+PAGES = [HOUSE / f"{name}.md" for name in ("README", "CONTRIBUTING", "CHANGELOG", "SECURITY")]
 PAGES += sorted(DOCS.rglob("*.md")) + sorted((HOUSE / "benchmarks").rglob("*.md"))
 EARLIER = os.environ.get("DOCS_OF", "").split()
 BLOCK = re.compile(

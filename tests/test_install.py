@@ -2,19 +2,40 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
+import runpy
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+import torch
+from pcs import Pc
 
 from thinwire.errors import InputError
 from thinwire.extras import needs
 
 HOUSE = Path(__file__).parents[1]
+OFFLINE = ("--no-index", "--no-deps", "--no-build-isolation", "--no-compile", "--no-cache-dir")
+
+LOOP = """
+import importlib, thinwire, torch
+print("from", thinwire.__file__, flush=True)
+if __name__ == "__main__":  # or a busy machine may end this short run alone
+    importlib.import_module("thinwire.share._transport.peer").SILENCE = 60.0
+torch.manual_seed(0)
+net = torch.nn.Linear(8, 2)
+for x in torch.randn(20, 16, 8):
+    net.zero_grad()
+    (net(x) - x[:, :2]).square().mean().backward()
+    for weight in net.parameters():
+        weight.data -= 0.05 * weight.grad
+if __name__ == "__main__":
+    torch.save(net.state_dict(), "model.pt")
+"""
 
 
 def run(folder: Path, *command: str | Path) -> str:
@@ -42,13 +63,37 @@ def test_wheel_sdist_and_git_url_install_every_file_and_the_command(tmp_path: Pa
         run(source, "git", *words.split())
     run(source, sys.executable, "-m", "hatchling", "build")
     (wheel,), (sdist,) = source.glob("dist/*.whl"), source.glob("dist/*.tar.gz")
-    offline = ("--no-index", "--no-deps", "--no-build-isolation", "--no-compile", "--no-cache-dir")
     for name, origin in {"wheel": wheel, "sdist": sdist, "git": f"git+{source.as_uri()}"}.items():
-        run(tmp_path, sys.executable, "-m", "pip", "install", *offline, "--target", name, origin)
+        run(tmp_path, sys.executable, "-m", "pip", "install", *OFFLINE, "--target", name, origin)
         assert sizes(tmp_path / name / "thinwire") == sizes(source / "src/thinwire"), name
         assert (tmp_path / name / "bin/thinwire").exists(), name
     plan = ("plan", "office", "--model", "resnet50", "--no-simulate")
     assert "gtopk" in run(tmp_path / "wheel", sys.executable, "bin/thinwire", *plan)
+
+
+@pytest.mark.slow
+def test_share_and_join_train_from_a_fresh_wheel(tmp_path: Path):
+    """The GitHub workflow also runs this on Windows and macOS, without any extra."""
+    target = tmp_path / "site-packages"
+    run(HOUSE, sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", tmp_path)
+    (wheel,) = tmp_path.glob("*.whl")
+    run(tmp_path, sys.executable, "-m", "pip", "install", *OFFLINE, "--target", target, wheel)
+    assert (target / "thinwire/py.typed").exists()
+    env = {"PYTHONPATH": str(target)}
+    first, joiner = (Pc(tmp_path, name, torch=True) for name in ("alice", "bob"))
+    first.write({"train.py": LOOP})
+    try:
+        options = ("--parts", "1:1", "--bits", "32", "--out", "out")
+        joiner.join(first.share(*options, "train.py", env=env), env=env)
+        for pc in (joiner, first):
+            pc.ends_with(0, f"from {target}")
+    finally:
+        first.stop()
+        joiner.stop()
+    alone = runpy.run_path(str(first.folder / "train.py"))["net"]
+    torch.testing.assert_close(torch.load(first.folder / "model.pt"), alone.state_dict())
+    assert json.loads((first.folder / "out/share.json").read_bytes())["parts"]["bob"] > 0.3
+    assert (first.folder / "out/report.html").exists()
 
 
 def test_a_first_comparison_installs_no_extras_or_tools():

@@ -23,6 +23,9 @@ SOURCE = BUILD / "site-source"
 SEARCH_WEIGHTS = {"guides": 3, "tutorials": 3, "decisions": 0.3}
 """By folder: a search finds the guide to a subject before a table that mentions it."""
 
+_GITHUB_SLUGS = "!!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}"
+"""Gives a heading the anchor that GitHub gives it. MkDocs' own rule joins runs of hyphens."""
+
 _LINK = re.compile(r'\]\(([^)\s#:]+)(?:#[^)]*)?\)|src="([^":]+)"')
 
 
@@ -77,12 +80,18 @@ def build() -> int:
             "features": ["content.code.copy", "toc.integrate"],
         },
         "extra_css": ["site.css"],
-        "markdown_extensions": ["tables", "pymdownx.superfences", "pymdownx.highlight"],
+        "markdown_extensions": [
+            "tables",
+            "pymdownx.superfences",
+            "pymdownx.highlight",
+            {"toc": {"slugify": _GITHUB_SLUGS}},
+        ],
         "validation": {"omitted_files": "warn", "anchors": "warn", "unrecognized_links": "warn"},
         "nav": menu(),
     }
     file = BUILD / "mkdocs.yml"
-    file.write_text(json.dumps(config, indent=1))  # JSON is YAML
+    # JSON is YAML, but a tag must stand without quotes.
+    file.write_text(json.dumps(config, indent=1).replace(f'"{_GITHUB_SLUGS}"', _GITHUB_SLUGS))
     return subprocess.call([sys.executable, "-m", "mkdocs", "build", "--strict", "-f", file])
 
 
