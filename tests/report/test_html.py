@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import json
 import re
+from dataclasses import replace
 from html.parser import HTMLParser
 
 import msgspec
@@ -65,6 +66,20 @@ def test_the_page_loads_nothing(text):
     assert all(each.startswith("(#") for each in re.findall(r"url(\([^)]*)", text))
     assert not re.search(r"(https?:)?//[a-z]", text.replace("http://www.w3.org", ""))
     assert "default-src 'none'" in text
+
+
+def test_a_single_run_explains_no_comparison_and_opens_on_a_curve(text, example_folder):
+    record = read_record(example_folder)
+    run = record.of("gtopk")[0]
+    last = msgspec.structs.replace(run.evals[-1], accuracy=float("nan"))
+    header = msgspec.structs.replace(record.header, settings={}, command=["thinwire", "run"])
+    record = replace(record, headers=[header], runs=[replace(run, evals=[last], notes=[])])
+    single = report_html(record, compare(record))
+    for word in ("★", "seed", "target", "tied", "All methods"):
+        assert word in " ".join(Page(text).said)
+        assert [line for line in Page(single).said if word in line] == []
+    assert 'id="m-loss" checked' in single
+    assert "<b>training loss</b>" in single  # the replay's chart
 
 
 def test_ids_are_unique(text):

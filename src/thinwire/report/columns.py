@@ -30,6 +30,7 @@ class Column:
         title: short, for the terminal.
         heading: in full, for the page.
         meaning: what explains it.
+        over_seeds: what `meaning` continues with, where a method has several runs.
         value: a number to compare rows by, None where there is none.
         cell: what is shown.
         largest: whether the best is the largest.
@@ -40,6 +41,7 @@ class Column:
     title: str
     heading: str
     meaning: str
+    over_seeds: str = ""
     value: Callable[[MethodSummary], float | None]
     cell: Callable[[MethodSummary], Cell]
     largest: bool = False
@@ -86,7 +88,8 @@ def _speedup_column(base: str, explained: str) -> Column:
         key=f"speedup_{base}",
         title=f"vs {base}",
         heading=f"speed-up over {base}",
-        meaning=f"median time of {base} ({explained}) over the method's; range over the seeds",
+        meaning=f"median time of {base} ({explained}) over the method's",
+        over_seeds="; range over the seeds",
         value=lambda row: _median(row.speedup.get(base)),
         cell=cell,
         largest=True,
@@ -110,7 +113,8 @@ FINAL_LOSS = Column(
     key="final_loss",
     title="final loss",
     heading="final loss",
-    meaning="the loss that the target refers to at the end of training, mean over the seeds",
+    meaning="the loss that the target refers to at the end of training",
+    over_seeds=", mean over the seeds",
     value=lambda row: _mean(row.final_loss),
     cell=lambda row: Cell(loss_words(_mean(row.final_loss))),
 )
@@ -120,7 +124,8 @@ COLUMNS = (
         key="final_accuracy",
         title="final %",
         heading="final accuracy %",
-        meaning="test accuracy at the end of training, mean ± standard deviation over the seeds",
+        meaning="test accuracy at the end of training",
+        over_seeds=", mean ± standard deviation over the seeds",
         value=lambda row: _mean(row.final),
         cell=lambda row: _accuracy_cell(row.final),
         largest=True,
@@ -129,7 +134,8 @@ COLUMNS = (
         key="best_accuracy",
         title="best %",
         heading="best accuracy %",
-        meaning="the highest test accuracy at any evaluation, mean ± standard deviation",
+        meaning="the highest test accuracy at any evaluation",
+        over_seeds=", mean ± standard deviation",
         value=lambda row: _mean(row.best),
         cell=lambda row: _accuracy_cell(row.best),
         largest=True,
@@ -138,8 +144,8 @@ COLUMNS = (
         key="time_to_target",
         title="to target",
         heading="time to target",
-        meaning="time of the first evaluation that met the target (a loss is interpolated), "
-        "median over the seeds; if some seeds missed it, the number that reached it",
+        meaning="time of the first evaluation that met the target (a loss is interpolated)",
+        over_seeds=", median over the seeds; if some seeds missed it, the number that reached it",
         value=lambda row: _median(row.time),
         cell=_time_cell,
     ),
@@ -200,6 +206,8 @@ def columns_of(comparison: Comparison) -> list[Column]:
         if column.key == "wall" and comparison.mode == "real":
             return False
         base = column.key.removeprefix("speedup_")
+        if base != column.key and len(comparison.rows) == 1:
+            return False
         if base != column.key:
             return base in comparison.baselines and (base != "ssgd" or comparison.dense == "ssgd")
         return any(column.value(row) is not None for row in comparison.rows)
@@ -207,6 +215,10 @@ def columns_of(comparison: Comparison) -> list[Column]:
     columns = COLUMNS
     if comparison.by_loss:
         columns = (FINAL_LOSS, *(each for each in COLUMNS if each.key != "best_accuracy"))
+    if any(len(row.seeds) > 1 for row in comparison.rows):
+        columns = [
+            replace(column, meaning=column.meaning + column.over_seeds) for column in columns
+        ]
     return [column for column in columns if shown(column)]
 
 

@@ -56,6 +56,8 @@ def report_html(record: Record, comparison: Comparison) -> str:
     missed = [row for row in comparison.rows if row.time is None and row.times]
     metrics = [metric for metric in METRICS if curves[metric, "time"]]
     metrics.sort(key=lambda name: comparison.target is None or name != comparison.target.metric)
+    # A script that evaluates only at its end would open on a chart of one dot.
+    metrics.sort(key=lambda name: all(len(curve.x) < 2 for curve in curves[name, "time"]))
     steps, phases = recorded_phases(comparison)
     notices = list(cautions(record))
     if unfinished := sum(run.status not in ("ok", "failed") for run in record.runs):
@@ -107,7 +109,8 @@ def record_page(template: str, record: Record, **values: Any) -> str:
         template,
         header=record.header,
         commands=[shlex.join(each.command) for each in record.headers],
-        size=f"{len(record.runs)} runs, {format_count(lines)} lines",
+        is_single=len(record.runs) == 1,
+        size=f"{len(record.runs)} run{'s' * (len(record.runs) != 1)}, {format_count(lines)} lines",
         settings=_flat(record.header.settings),
         by_method=_method_settings(record),
         **(topology(cluster) if cluster else {}),
@@ -124,13 +127,16 @@ def _title(comparison: Comparison) -> str:
 def _facts(record: Record, comparison: Comparison) -> dict[str, Any]:
     settings, cluster = record.header.settings, cluster_of(record.header.cluster)
     sizes = sorted({run.start.num_params for run in record.runs})
+    compared = {
+        "methods": len(comparison.rows),
+        "seeds each": len({run.start.seed for run in record.runs}),
+    }
     return {
         "task": settings.get("task"),
         "script": settings.get("script"),
         "cluster": cluster.name if cluster else settings.get("cluster"),
         "workers": max((row.num_workers for row in comparison.rows), default=0) or None,
-        "methods": len(comparison.rows),
-        "seeds each": len({run.start.seed for run in record.runs}),
+        **(compared if len(record.runs) > 1 else {}),
         "parameters": " or ".join(map(format_count, sizes)),
     }
 

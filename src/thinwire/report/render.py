@@ -98,7 +98,8 @@ def _print(record: Record, comparison: Comparison, console: Console, phases: boo
     console.print()
     console.print(comparison_table(comparison, console))
     console.print()
-    console.print(Text(plain(_caption(comparison), console), style="dim"))
+    if caption := _caption(comparison):
+        console.print(Text(plain(caption, console), style="dim"))
     if hidden := columns_left_out(comparison, console):
         console.print(Text(f"No room here for: {', '.join(hidden)}; the page has them."))
     for remark in remarks(comparison, record):
@@ -120,15 +121,16 @@ def _print(record: Record, comparison: Comparison, console: Console, phases: boo
 
 
 def _caption(comparison: Comparison) -> str:
+    has_rivals = len(comparison.rows) > 1
     if comparison.target is None:
-        return "* best of its column."
+        return "* best of its column." if has_rivals else ""
     clock = f"{comparison.mode} time" if comparison.mode else "time"
     marks = "› recommended. * best of its column, or tied. " if recommended(comparison) else ""
     several = any(len(row.seeds) > 1 for row in comparison.rows)
     seeds = ", median over the seeds; ±: standard deviation" if several else ""
     return (
-        f"{marks}To target: {clock} to {comparison.target} ({comparison.target.source}){seeds}. "
-        "vs: speed-up to the target."
+        f"{marks}To target: {clock} to {comparison.target} ({comparison.target.source}){seeds}."
+        + " vs: speed-up to the target." * has_rivals
     )
 
 

@@ -41,6 +41,8 @@ def replay(record: Record, comparison: Comparison, styles: Mapping[str, int]) ->
     if not runs:
         return {}
     end, metric = _end(runs, comparison), loss_metric(record)
+    if len(record.runs) == 1 and len(record.runs[0].evals) == 1 and not comparison.by_loss:
+        metric = "loss"  # one evaluation makes no curve
     frames = np.linspace(0, end, _FRAMES + 1)
     losses = {label: x for label, run in runs.items() if (x := losses_of(run, metric))}
     cluster = cluster_of(record.header.cluster)

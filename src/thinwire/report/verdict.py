@@ -296,7 +296,7 @@ def _failure_remarks(record: Record) -> list[str]:
 
 def _record_remarks(comparison: Comparison, record: Record) -> list[str]:
     told = []
-    if comparison.rows and all(len(row.seeds) <= 1 for row in comparison.rows):
+    if len(record.runs) > 1 and all(len(row.seeds) <= 1 for row in comparison.rows):
         told.append("One seed only: no spread is known, so small differences may be chance.")
     told += _note_remarks(record)
     if record.superseded:
