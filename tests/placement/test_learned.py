@@ -49,7 +49,8 @@ def test_three_places_are_learned_to_within_2_per_cent_of_the_bound():
     early = scores["ddto-refined"].ratios[:20].mean() - 1
     assert early > 3 * over["ddto-refined"]  # it is learned, not given
     assert min(over, key=over.__getitem__) in ("greedy", "priced")
-    assert over["ddto"] < over["random"]
+    assert over["ddto"] < over["cloud"]
+    assert scores["ddto"].ratios[-10:].mean() <= 1.05  # the plain form too, once it has learned
 
 
 @pytest.mark.slow

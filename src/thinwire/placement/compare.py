@@ -34,7 +34,9 @@ SOLVERS: Mapping[str, Callable[[Problem, int], Solver]] = MappingProxyType(
         "greedy": lambda problem, seed: Greedy(),
         "priced": lambda problem, seed: Priced(),
         "ddlo": partial(_learned, refined=False, places=(LOCAL, EDGE)),
-        "ddto": partial(_learned, refined=False),
+        # Plain DDTO learns only what some network proposes, and DDLO's three soon agree. Of 10, 20
+        # and 30 networks, 20 were enough on the reproduction's scenarios of seeds 100 to 103.
+        "ddto": partial(_learned, refined=False, num_networks=20, centred=True),
         "ddto-refined": _learned,
         "mixed-integer": lambda problem, seed: MixedInteger(),
         "exhaustive": lambda problem, seed: Exhaustive(),

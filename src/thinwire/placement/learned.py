@@ -33,6 +33,8 @@ class DDTO:
             one place; each device then takes what is cheapest at the radio's price. Not in the
             publications.
         rate: Adam's learning rate.
+        centred: whether the networks see each input less its mean over the stored problems, much as
+            in DDLO's code. Otherwise an untrained network proposes similar places for all problems.
     """
 
     def __init__(
@@ -44,9 +46,11 @@ class DDTO:
         num_networks: int = 3,
         refined: bool = True,
         rate: float = 0.01,
+        centred: bool = False,
     ):
         self._places = np.array(places)
         self._refined = refined
+        self._centred = centred
         self._owner_T = problem.owned_TN.argmax(1)
         self._together_TT = problem.owned_TN @ problem.owned_TN.T
         self._rng = np.random.default_rng(seed_for(seed, "replay"))
@@ -63,7 +67,7 @@ class DDTO:
         """See `Solver`; it learns from what it decides."""
         inputs = _inputs(problem)
         with torch.no_grad():
-            logits = self._networks(inputs.expand(len(self._networks), 1, -1)).numpy()
+            logits = self._logits(inputs.expand(len(self._networks), 1, -1)).numpy()
         logits_KTP = logits.reshape(len(logits), -1, len(self._places))
         choices = logits_KTP.argmax(2)
         cost_K = evaluate(problem, self._places[choices]).cost_B
@@ -72,6 +76,11 @@ class DDTO:
             best = self._refine(problem, logits_KTP, best)
         self._remember(inputs, best)
         return self._places[best]
+
+    def _logits(self, inputs_KBF: Tensor) -> Tensor:
+        if self._centred and self._seen:
+            inputs_KBF = inputs_KBF - self._inputs[: self._seen].mean(0)
+        return self._networks(inputs_KBF)
 
     def _refine(self, problem: Problem, logits_KTP: np.ndarray, best: np.ndarray) -> np.ndarray:
         """(T,) the cheapest found, as positions in the places."""
@@ -106,7 +115,7 @@ class DDTO:
         """One step of every network, on samples of its own."""
         shape = len(self._networks), _BATCH
         drawn_KB = torch.from_numpy(self._rng.integers(min(self._seen, _MEMORY), size=shape))
-        logits = self._networks(self._inputs[drawn_KB])
+        logits = self._logits(self._inputs[drawn_KB])
         loss = cross_entropy(logits.reshape(-1, len(self._places)), self._choices[drawn_KB].ravel())
         self._adam.zero_grad()
         (loss * len(self._networks)).backward()

@@ -35,7 +35,13 @@ _SHOWN = {
     "ddto": "DDTO",
     "ddto-refined": "DDTO, refined",
 }
-_SCENARIOS = 5
+_SEEDS = range(10, 15)
+"""The scenarios that are judged. No setting was chosen on them."""
+
+_DECISIONS = 2000
+"""The networks begin to learn at decision 512, and only the second half is judged."""
+
+_AT_MOST = {"ddto": 5.0, "ddto-refined": 2.0}
 
 
 @dataclass(frozen=True)
@@ -59,7 +65,9 @@ class DDTOPaper:
 
     def run(self) -> Result:
         """See `Reproduction`."""
-        learned = resting_on("trained", (*_binary(), *_three_places(), *_larger(), *_change()))
+        learned = resting_on(
+            "trained", (*_binary(), *_three_places(), *_larger(), *_larger_plain(), *_change())
+        )
         lines = (*learned, *resting_on("simulated", _carried()))
         return result_of(
             self,
@@ -68,7 +76,7 @@ class DDTOPaper:
                 "The publication was known by its title only: none of its figures is shown, and "
                 "the model with three places is thinwire's reconstruction. DDLO's networks, "
                 "schedule and constants are those of its authors' code; here the uplink is shared "
-                "optimally, there equally.",
+                "optimally, there equally. Plain DDTO has 20 networks with centred inputs.",
                 "Each decision is taken on loads and channels that were never seen before, and is "
                 "then learned. The least possible cost is a lower bound, Lagrange's dual.",
                 "Refined is thinwire's addition: each device takes its cheapest part of all "
@@ -162,20 +170,19 @@ def _binary() -> Iterator[Line]:
 def _three_places() -> Iterator[Line]:
     """Means over scenarios, then how much the scenarios differ."""
     found = [
-        compare(random_scenario(5, 3, seed), tuple(_SHOWN), num_decisions=1000, seed=seed)
-        for seed in range(_SCENARIOS)
+        compare(random_scenario(5, 3, seed), tuple(_SHOWN), num_decisions=_DECISIONS, seed=seed)
+        for seed in _SEEDS
     ]
     over = 100 * np.array([[s.late(s.ratios).mean() - 1 for s in scores] for scores in found])
     for name, mean, spread in zip(_SHOWN, over.mean(0), over.std(0, ddof=1), strict=True):
-        ours = name == "ddto-refined"
         yield Line(
-            section=f"Device, edge or cloud: cost above the least possible, {_SCENARIOS} scenarios "
-            "of 5 devices with 3 tasks",
+            section=f"Device, edge or cloud: cost above the least possible, {len(_SEEDS)} "
+            "scenarios of 5 devices with 3 tasks",
             name=f"{_SHOWN[name]} (± {spread:.2g})",
             ours=float(mean),
             unit="%",
-            kind="claim" if ours else "beside",
-            at_most=2.0 if ours else None,
+            kind="claim" if name in _AT_MOST else "beside",
+            at_most=_AT_MOST.get(name),
         )
 
 
@@ -191,6 +198,19 @@ def _larger() -> Iterator[Line]:
             kind="claim",
             at_most=2.0,
         )
+
+
+def _larger_plain() -> Iterator[Line]:
+    for num_devices, num_tasks in ((10, 4), (20, 5)):
+        scenario = random_scenario(num_devices, num_tasks, _SEEDS[0])
+        for score in compare(scenario, ("ddto", "cloud"), num_decisions=_DECISIONS):
+            yield Line(
+                section="Larger: plain DDTO and the cloud, above the least possible",
+                name=f"{_SHOWN[score.solver]}, {num_devices} devices with {num_tasks} tasks",
+                ours=100 * float(score.late(score.ratios).mean() - 1),
+                unit="%",
+                kind="beside",
+            )
 
 
 def _change() -> Iterator[Line]:
