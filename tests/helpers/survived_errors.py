@@ -13,6 +13,7 @@ import pytest
 
 from thinwire._base import log
 from thinwire._base.log.file import records_in
+from thinwire._base.log.writing import logger
 
 _num_read = {}
 
@@ -55,10 +56,12 @@ def pytest_runtest_call(item):
         if "tmp_path" in fixtures:
             files += logs_in(*fixtures["tmp_path"].glob("*/home"))  # of `pcs`
         errors = [error for file in files for error in _new_errors(file)]
+        ending = fixtures["_own_log"].read_text("utf-8")[-4000:]
+        item.add_report_section("call", "thinwire's log", "\n".join([*errors, ending]))
         fixtures["_own_log"].write_bytes(b"")
         _num_read[fixtures["_own_log"]] = 0
         log.attach(str(fixtures["_own_log"]), "pytest")
-        item.add_report_section("call", "survived errors", "\n\n".join(errors))
+        logger.level = logging.INFO  # whatever variable this test has set
     expected = [mark.args[0] for mark in item.iter_markers("survives")]
     if others := [x for x in errors if not any(re.search(pattern, x) for pattern in expected)]:
         ends = sorted({f"{x.splitlines()[0]}: {x.splitlines()[-1]}" for x in others})

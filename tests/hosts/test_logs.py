@@ -14,12 +14,13 @@ logging.basicConfig(level=0, format="the script's log: %(name)s")
 answer = input()
 class Net(torch.nn.Linear):
     def forward(self, x):
-        if self.step == 6 and "WANDB_MODE" in os.environ:
+        if self.step > 6 and "WANDB_MODE" in os.environ:
             raise KeyError(75, answer, x)
         return super().forward(x)
 net = Net(8, 4)
 for net.step in range(12):
-    net(torch.rand(8, 8) / 1000 + 717).sum().backward()
+    net(torch.randn(12, 8)).square().mean().backward()
+    net.zero_grad()
 while not os.path.exists("stop"):
     time.sleep(0.02)
 """
@@ -42,14 +43,14 @@ def test_a_joiners_error_is_in_both_logs_without_secrets(pc, is_local):
     invitation = a.wait_for(r"join (tw1\w+)")[1]
     if not is_local:
         machines.append(pc("b", torch=True).join(invitation))
-    a.wait_for("an error's details")
+    a.wait_for("an error's details", 120)
     a.write({"stop": ""})
     for machine in machines:
         machine.ends_with(0)
         text = log_of(machine)
         assert 't.py", line 9, in forward\n  KeyError: (75, ' in text
         assert re.search(r"\[(b|cpu:1)\] device: CPU.*torch 2", text)
-        assert not re.search(rf"{invitation}|made-up|717\.0", text), text
+        assert not re.search(rf"{invitation}|made-up|tensor\(\[", text), text
         assert "the script's log: thinwire" not in machine.output
 
 

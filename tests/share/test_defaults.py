@@ -82,12 +82,15 @@ def test_a_joiner_gets_the_part_that_its_speed_earns(share, script, slowness, pa
 
 
 def assert_useless_and_cheap(result):
-    """An error that ends the sharing would be cheap too, so the reason must be the times."""
+    """An error that ends the sharing would be cheap too, so the reason must be the joiner's speed.
+
+    It is busy with its checks for most of the 200 steps, and then no plan with it saves time.
+    """
     assert result.gain > 0.95
-    states = set(map(StepState, result.figures["step_states"]))
-    assert StepState.CHECKED in states
-    assert states & {StepState.NO_SPEED_UP, StepState.SLOWER}, states
-    assert StepState.REFUSED not in states
+    counts = {StepState(text): count for text, count in result.figures["step_states"].items()}
+    assert counts[StepState.CHECKED]
+    assert counts[StepState.NO_FREE_JOINER] + counts.get(StepState.NO_SPEED_UP, 0) >= 195, counts
+    assert not re.search("computes nothing|has left|trains on first alone:", result.output)
 
 
 @SCRIPTS

@@ -26,8 +26,9 @@ def plant(host, place, name, call):
     setattr(owner, name, failing)
 
 class Net(nn.Linear):
+    pace = 0.1
     def forward(self, x, labels):
-        spend(0.1 * len(x))
+        spend(self.pace * len(x))
         logits = super().forward(x)
         return {"loss": F.cross_entropy(logits, labels), "logits": logits}
 
@@ -56,12 +57,12 @@ IN_TRAINING = [
     ("bob", "_joiner.worker:Worker", "state_after_pass", 3),
     ("bob", "_transport.stream:GradientStream", "encode", 6),
     ("first", "_pool.workload:Workload", "send", 9),
-    ("first", "_pool.pending:Pending", "result", 11),
+    ("first", "_pool.replicas:Replicas", "send", 14),
     ("first", "_pool.planning:Planning", "hosts_for", 20),  # which ends this way's sharing
 ]
 IN_EVALUATION = [
     ("bob", "_evaluation.task:EvaluationTask", "run", 1),
-    ("first", "_evaluation.timetable:Timetable", "__init__", 2),
+    ("first", "_evaluation.joiners:Joiners", "prepare", 3),
 ]
 PREDICTING = "t = trainer(4)\nfor _ in 'abc': record(*t.predict(points).predictions[:, 0].tolist())"
 CASES = {
@@ -93,7 +94,7 @@ def test_the_log_names_each_errors_line_and_the_training_is_pythons(lab, tmp_pat
 
 
 def test_the_log_has_the_devices_and_each_decision_with_its_figures(lab, tmp_path):
-    slower = "spend = lambda seconds, plain=spend: plain(seconds * (1.5 if HOST == 'bob' else 1))"
+    slower = "Net.pace = property(lambda _: 0.15 if HOST == 'bob' else 0.1)"
     lab.run(tmp_path, BASE, slower, "loop(calls=1, rows=10)", rate=1e9, parts=None)
     text = Path(log.path()).read_text("utf-8")
     print(text)

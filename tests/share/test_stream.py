@@ -329,6 +329,7 @@ def test_a_damaged_frame_is_read_or_called_malformed():
         (Bucket(request=1, index=0, bits=32), HEAD, "more than was expected"),
     ],
 )
+@pytest.mark.survives("MalformedError")
 def test_a_joiner_that_sends_the_unexpected_is_dismissed(reply, size, reason):
     here, there = socket.socketpair()
     peer, joiner = Peer("bob", Link(here, limit=0)), Link(there)

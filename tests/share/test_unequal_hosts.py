@@ -121,6 +121,7 @@ def test_a_spare_joiner_gets_nothing_until_the_working_one_leaves(share):
     ],
     ids=["slow", "small"],
 )
+@pytest.mark.survives("OutOfMemoryError")
 def test_a_useless_further_host_costs_nothing(share, script, slowness, least):
     result = share(script, "loop(70, 24)", slowness=slowness)
     result.is_pythons()

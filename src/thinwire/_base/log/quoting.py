@@ -20,6 +20,7 @@ _INVITATION = re.compile(r"tw1[a-z2-7]{20,}", re.I)
 _TENSOR = re.compile(r"\b(tensor|array)\((?=[-\[\d]|nan|inf|True|False)[^)]*\)?")
 _NUMBERS = re.compile(r"\[[\[\]\d\s,.e+-]{12,}")
 _LONG_WORD = re.compile(r"[A-Za-z0-9]{20,}")
+_CLASS_NAME = re.compile(r"([A-Z]++\d?[a-z]{2,}+\d?)+[A-Z]*")
 
 _secrets: set[str] = set()
 
@@ -54,7 +55,8 @@ def quoted(text: str) -> str:
     from thinwire._base.secrets import holds_secret, is_secret_setting
 
     def unless_secret(word: re.Match[str]) -> str:
-        is_random = any(is_secret_setting("pass", run) for run in _LONG_WORD.findall(word[0]))
+        runs = [run for run in _LONG_WORD.findall(word[0]) if not _CLASS_NAME.fullmatch(run)]
+        is_random = any(is_secret_setting("pass", run) for run in runs)
         return _HIDDEN if is_random or holds_secret(word[0]) else word[0]
 
     variables = [value for name, value in os.environ.items() if is_secret_setting(name, value)]

@@ -234,7 +234,8 @@ class ByRows:
         )
         if not tally.is_sent:
             workload.count_whole()
-            ended = replace(ended, on_timed=workload.timing_whole(work, share))
+            on_timed = functools.partial(_note_whole, weakref.ref(workload), work, share)
+            ended = replace(ended, on_timed=on_timed)
         backward.passes.append(ended)
 
 
@@ -279,3 +280,10 @@ def _refuse_inner(reference: weakref.ref[RowSplitter], was_divided: bool) -> Non
     if was_divided:
         reason += ". That is new, and this one step has that value from some samples only"
     splitter.workload.refuse(UndividableError(reason, RETURN_IT))
+
+
+def _note_whole(
+    reference: weakref.ref[Workload], work: float, share: float, seconds: float
+) -> None:
+    if workload := reference():
+        workload.note_whole(work, share * seconds)

@@ -245,7 +245,7 @@ class Worker:
 
         def encode(number: int) -> None:
             began = _time.now()
-            parcels.append(gradients.encode(number, self.params, scale, bits))
+            parcels.append(gradients.encode(number, self.params, scale=scale, bits=bits))
             if self.device.type == "cpu":  # a card goes on computing meanwhile
                 exchange.waited += _time.now() - began
 

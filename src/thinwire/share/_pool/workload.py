@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import functools
 import math
-import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
@@ -223,9 +222,10 @@ class Workload:
         if not self.num_divided or is_resting or self._is_idle:
             self.speeds.note_own(work, seconds)
 
-    def timing_whole(self, work: float, share: float = 1.0) -> Callable[[float], None]:
-        """`note_whole` for this share of a pass that a GPU has yet to end. It keeps no model."""
-        return functools.partial(_note_whole, weakref.ref(self), work, share)
+    def note_checked_on_gpu(self, work: float, seconds: float) -> None:
+        """Such a time is a little short, so it counts only while the first host has no other."""
+        if self._is_idle and self.num_divided:
+            self.speeds.note_own(work, seconds)
 
     def pays(self, speeds: Sequence[Speed], works: Sequence[float], whole: float) -> bool:
         """Whether to divide the work `whole` like this. If not, say why, and rest for a while."""
@@ -512,10 +512,3 @@ class Workload:
 def _tell_at_once(replicas: Replicas, error: Exception, for_now: bool) -> None:
     certainty = Certainty.FOR_NOW if for_now else Certainty.FOR_GOOD
     replicas.tell_alone(describe_obstacle(error), certainty)
-
-
-def _note_whole(
-    reference: weakref.ref[Workload], work: float, share: float, seconds: float
-) -> None:
-    if workload := reference():
-        workload.note_whole(work, share * seconds)

@@ -261,7 +261,10 @@ class CallInTurn:
             sketches = [gradients.sketch(), checked.sketch, sketch_inputs({})]
             epsilon = epsilon_of_model(state, checked.dtypes)
             finished(state.device)  # only now, so that the sketch is launched during the pass
-            checked.check.finish(Result(sketches, forward.seconds + watch.seconds, epsilon))
+            seconds = forward.seconds + watch.seconds
+            checked.check.finish(Result(sketches, seconds, epsilon))
+            if state.device.type != "cpu":
+                self._workload.note_checked_on_gpu(self.work, seconds)
 
     def backward_later(
         self, grad_outputs: GradOutputs, thread: Thread, watch: Stopwatch

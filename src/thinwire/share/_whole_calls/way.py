@@ -375,11 +375,10 @@ class WholeCalls:
         return Thread()
 
     def _time(self, record: _WholeRecord, strategy: CallInTurn, backward: BackwardPass) -> None:
-        # A GPU goes on while a check records, so the call's own stopwatches would show too little.
-        is_checked_on_gpu = strategy.is_checked and record.start.is_on_card
         if not strategy.remote:
             self.workload.count_whole()
-            if self._pool.clock.passes and not is_checked_on_gpu:
+            # A GPU goes on while a check records, so that call would seem too short.
+            if self._pool.clock.passes and not (strategy.is_checked and record.start.is_on_card):
                 self._planner.note_own(record.work, record.forward, record.backward)
         if self._rounds.is_open:
             self._rounds.add(record.work, record.device)
@@ -392,8 +391,6 @@ class WholeCalls:
                 is_divided=False,
                 is_checked=strategy.is_checked,
             )
-            if is_checked_on_gpu:
-                alone = replace(alone, on_timed=self.workload.timing_whole(record.work))
             backward.passes.append(alone)
 
     def _count_pass(self) -> None:
