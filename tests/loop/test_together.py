@@ -41,6 +41,7 @@ METHODS: list[tuple[str, dict[str, Any]]] = [
     ("wfbp", {"groups": "merged"}),
     ("bytescheduler", {"partition": 100, "credit": 200}),
     ("lags", {"density": 0.2, "dense_below": 20}),
+    ("lags", {"density": 0.2, "dense_below": 20, "adaptive": True, "select": "updates"}),
     ("asgd", {}),
 ]
 

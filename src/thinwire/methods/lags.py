@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -429,7 +430,7 @@ class _Step:
     def look_at_updates(
         self, batch: Batch, updates: Updates, order: Sequence[int], density: float
     ) -> _Look:
-        """`train_on_updates` at that density by the clock: first the exchange, then the step."""
+        """`train_on_updates` at that density by the clock, without overlap."""
         self.arrange(order, [num_kept(density, self._numel(t)) for t in order], merge=False)
         self._clear()
         self._gradient = 0, updates.unsent(batch)
@@ -437,8 +438,14 @@ class _Step:
             tensor: self._message(number, batch.weight)
             for number, (tensor,) in enumerate(self._groups)
         }
-        gathered = self._timed_exchanges(programs)
-        gradient, computing = self._timed_gradient(batch)
+        if math.isinf(self._w.plan.steps):
+            # A script's forward pass must not block: a rank whose loop has ended learns of this
+            # step only at `optimizer.step()`.
+            gradient, computing = self._timed_gradient(batch)
+            gathered = self._timed_exchanges(programs)
+        else:
+            gathered = self._timed_exchanges(programs)
+            gradient, computing = self._timed_gradient(batch)
         self._apply_updates(updates, gradient)
         return _Look(gaps=[computing], selected=[], gathered=gathered, computing=computing)
 
