@@ -108,7 +108,7 @@ def _methods() -> str:
         elif method.paced:
             cells = ["`tw.rounds`", "`tw.rounds`", "yes", "no", "Lightning counts equal steps"]
         elif by_buckets(method):
-            cells[-1] = "in frameworks on DDP's buckets"
+            cells[-1] = "in frameworks, the published forms use DDP's buckets"
         elif method.traits.kind == "overlapped" and not method.exact:
             cells[-1] = "with a GradScaler it sends after backward"
         elif method.traits.momentum == "method":

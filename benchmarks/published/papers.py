@@ -1,4 +1,4 @@
-"""Every `thinwire run` line of docs/papers.md on one ordinary AdamW script, beside one machine.
+"""The methods of docs/papers.md with fixed settings on one AdamW script, beside one machine.
 
     sudo python benchmarks/published/papers.py            # losses and bytes, of three seeds
     sudo python benchmarks/published/papers.py --time     # and seconds: five idle minutes
@@ -21,7 +21,6 @@ import json
 import lzma
 import multiprocessing
 import os
-import re
 import runpy
 import subprocess
 import sys
@@ -45,7 +44,16 @@ FOR_SGD = [
     "oktopk:density=0.03",
     "odsgd:local_momentum=0",
 ]
-FIXED_LAGS = "lags:density=0.03:select=updates"
+LINES = [
+    *(f"{name}:density=0.03:select=updates" for name in ("gtopk", "lags", "oktopk")),
+    "diloco:every=10:outer_lr=0.7:outer_momentum=0.3",
+    "saps:density=0.05:measure=20",
+    "wfbp:groups=merged",
+    "odsgd:shards=1",
+    "adsp:commits=4",
+    "ashl:coarse=4",
+    "bytescheduler",
+]
 LONG_ROUNDS = "diloco:every=20:outer_lr=1:outer_momentum=0.5"
 UNSUITED = [*FOR_SGD, LONG_ROUNDS]
 SEEDS = [1, 2, 3]
@@ -195,8 +203,6 @@ def print_gain(runs: Runs, method: str) -> None:
 
 def main() -> None:
     """See the module."""
-    page = (HERE.parents[1] / "docs/papers.md").read_text(encoding="utf-8")
-    lines = re.findall(r"^thinwire run .*--method (\S+) train.py$", page, re.M)
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
@@ -210,10 +216,8 @@ def main() -> None:
     options = parser.parse_args()
     if options.host:
         return serve_runs()
-    fresh = [line for line in lines if line.startswith(CHOSEN_TWICE)]
-    table = [
-        (method, SEEDS) for method in ("ddp", *ALONE, *lines, FIXED_LAGS) if method not in fresh
-    ]
+    fresh = [line for line in LINES if line.startswith(CHOSEN_TWICE)]
+    table = [(method, SEEDS) for method in ("ddp", *ALONE, *LINES) if method not in fresh]
     table += [(method, FRESH_SEEDS) for method in ("ddp", HALF, *fresh)]
     table += [(method, SEEDS) for method in UNSUITED]
     if options.methods:

@@ -157,10 +157,22 @@ def test_a_line_by_speed_keeps_the_fast_host_busy_and_beats_it_alone(name, alone
 @pytest.mark.slow
 @pytest.mark.distributed
 def test_the_form_for_sgd_fails_that_test_and_says_so(ddp, tmp_path):
-    saved, reported, output = train(LINES["gTop-k"].replace(":select=updates", ""), tmp_path)
+    saved, reported, output = train(
+        LINES["gTop-k"].replace("gtopk", "gtopk:density=0.03"), tmp_path
+    )
     assert saved > 1.04 * ddp[0]
     assert reported == pytest.approx(saved, rel=0.1)
-    assert output.count("Add :select=updates to --method") == 1
+    assert len(re.findall(r"SettingsWarning: .*Take --method gtopk:\S*select=updates", output)) == 1
+    assert re.search("were sent. Warning: GTopK selects from gradients.* Report: ", output)
+    assert "Warning: GTopK selects from gradients" in (tmp_path / "out/report.html").read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+def test_a_bare_sparse_method_also_suits_sgd(tmp_path_factory):
+    lines = (f"thinwire run --out out --method {name} train.py --sgd" for name in ("ddp", "gtopk"))
+    exact, sparse = (train(line, tmp_path_factory.mktemp("sgd"))[0] for line in lines)
+    assert sparse < 1.04 * exact
 
 
 @pytest.mark.slow

@@ -155,6 +155,10 @@ UNSUITED = {
 }
 """With a part of the reason that is given."""
 
+ON_BUCKETS = [
+    script for script in UNSUITED if script not in (own_hook, smaller_group, complex_parameter)
+]
+
 
 # Scripts that take local steps.
 
@@ -279,6 +283,7 @@ def run_scripts(rank, size, method):
         "plain": (lambda ddp: None, UNSUITED),
         "auto": (lambda ddp: tw.ddp_hook(ddp, method="auto"), [*UNSUITED, communicating_optimizer]),
         "localsgd": (lambda ddp: tw.ddp_hook(ddp, **local), [*LOCAL, static_graph]),
+        "bare": (lambda ddp: tw.ddp_hook(ddp, method="gtopk"), ON_BUCKETS),
         "topk": (
             lambda ddp: tw.ddp_hook(ddp, method="topk", density=0.25),
             [two_models_that_resume, two_models_in_one_go],
@@ -329,6 +334,14 @@ def test_two_models_with_one_optimizer_each_resume_with_their_error_feedback(ran
 
 def names(scripts):
     return pytest.mark.parametrize("script", scripts, ids=lambda script: script.__name__)
+
+
+@names(ON_BUCKETS)
+def test_a_bare_sparse_method_takes_buckets_where_it_cannot_select_from_updates(ranks, script):
+    first, second = (results["bare", script.__name__] for results in ranks[None])
+    assert "error" not in first | second
+    assert UNSUITED[script] in first["said"].partition("It can't select from updates")[2]
+    assert first["weights"] == second["weights"] or script in (ignored_parameter, unequal_rates)
 
 
 WAYS = pytest.mark.parametrize("unedited", [False, True], ids=["edited", "unedited"])

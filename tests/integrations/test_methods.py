@@ -245,6 +245,22 @@ def test_a_method_equals_the_plain_loop_shows_one_model_and_resumes(framework, m
         assert weights(train(method, folder, True)[0]) == weights(model)
 
 
+@pytest.mark.parametrize(
+    ("method", "published"), [("gtopk", False), ("gtopk", True), ("lags", True)]
+)
+@pytest.mark.parametrize("framework", ["trainer", "lightning", "accelerate", "fabric"])
+def test_a_bare_name_resumes_in_the_form_of_its_checkpoint(
+    framework, method, published, tmp_path, monkeypatch
+):
+    train, folder = FRAMEWORKS[framework], f"{tmp_path}/run"
+    monkeypatch.setitem(globals(), "PASSES", 1)
+    first = METHODS[method]() if published else method
+    monkeypatch.setitem(globals(), "line", lambda _: {"method": first})
+    whole = weights(train(method, folder, False)[0])
+    monkeypatch.setitem(globals(), "line", lambda _: {"method": method})
+    assert weights(train(method, folder, True)[0]) == whole
+
+
 @pytest.mark.parametrize("framework", ["trainer", "lightning", "ddp"])
 def test_a_rounded_mean_is_evaluated_and_saved_and_the_resume_stays_exact(
     framework, tmp_path, monkeypatch

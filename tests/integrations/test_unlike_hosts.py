@@ -9,6 +9,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import thinwire as tw
 from thinwire.errors import InputError
+from thinwire.methods import TopK
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("on_hosts")]
 
@@ -33,7 +34,7 @@ def test_unequal_batches_are_refused_before_the_first_step(settings, advice):
     tw.finish()
 
 
-@pytest.mark.parametrize("method", ["ssgd", "topk"])
+@pytest.mark.parametrize("method", ["ssgd", TopK()], ids=["ssgd", "topk"])
 def test_buckets_never_add_scaled_gradients_to_unscaled_ones(method):
     model = DistributedDataParallel(network())
     scaler = torch.GradScaler("cpu", enabled=tw.rank() == 1)

@@ -85,6 +85,7 @@ def every_method_takes_odd_sizes_and_a_default_device_beside_a_cpu_rank(rank, ca
         model = odd(device)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         every = {"every": 2} if "every" in METHODS[name].__dataclass_fields__ else {}
+        every |= {"density": 0.01} if name in ("topk", "gtopk", "oktopk", "lags") else {}
         every |= {"fragments": 2} if name == "streaming" else {}
         with torch.device(device), tw.distribute(model, optimizer, method=name, **every):
             train(model, optimizer, seed=rank, steps=3)

@@ -10,7 +10,7 @@ from torch.optim import lr_scheduler as schedules
 from torch.utils.data import DataLoader
 
 import thinwire as tw
-from thinwire.loop.auto._length import _lowest_at, schedule_length, scheduled_steps
+from thinwire.loop.auto._length import _lowest_at, epoch_steps, schedule_length, scheduled_steps
 from thinwire.loop.core._running import running
 
 
@@ -54,7 +54,7 @@ def test_the_length_comes_from_the_scheduler_and_the_loader(make, each_step, len
                     chooser._batches.append(chooser._loading.batches.copy())
                     if each_step:
                         scheduler.step()
-        assert scheduled_steps(running[0], chooser._epoch(), probe=True) == length
+        assert scheduled_steps(running[0], epoch_steps(chooser._batches), probe=True) == length
 
 
 @pytest.mark.parametrize(

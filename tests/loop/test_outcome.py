@@ -19,7 +19,8 @@ def test_the_gain_is_over_the_fastest_host_whichever_rank_it_has():
     # Alone, b would take 150 steps of 1 s.
     hosts = [Host("a", [rank(50, 2, 100, sent=10**6)]), Host("b", [rank(100, 1, 100, sent=10**6)])]
     assert closing_line(hosts) == (
-        "2 hosts trained on 15 samples a second for 100 s: 1.50× the 10 of b alone. 2 MB were sent."
+        "2 hosts trained on 15 samples a second for 100 s: 1.50× the throughput of b alone. "
+        "2 MB were sent."
     )
 
 
@@ -38,12 +39,12 @@ def test_a_warm_up_is_paid_once_by_a_host_alone():
 
 def test_the_ranks_of_a_host_add_up():
     hosts = [Host("a", [rank(100, 1, 100)] * 2), Host("b", [rank(100, 1, 100)])]
-    assert "1.50× the 20 of a alone" in closing_line(hosts)
+    assert "1.50× the throughput of a alone" in closing_line(hosts)
 
 
 def test_a_host_that_did_not_help_is_named():
     hosts = [Host("a", [rank(100, 1, 400)]), Host("b", [rank(100, 4, 400)])]
-    assert "0.50× the 10 of a alone. b did not help: a waited 75 % of" in closing_line(hosts)
+    assert "0.50× the throughput of a alone. b did not help: a waited 75 %" in closing_line(hosts)
 
 
 def test_no_gain_is_claimed_on_one_host_or_after_one_step():

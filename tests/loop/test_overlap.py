@@ -331,7 +331,7 @@ def zero_between(rank: int) -> None:
 
 
 def none_between(rank: int) -> None:
-    model, optimizer = open_loop("lags")
+    model, optimizer = open_loop("lags", density=0.01)
     loss_of(model, rank, 0).backward()
     model.zero_grad(set_to_none=True)
     optimizer.step()

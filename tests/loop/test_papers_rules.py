@@ -55,7 +55,7 @@ def test_samples_without_effect_are_refused():
 
 @pytest.mark.parametrize(
     ("settings", "size", "warns"),
-    [({}, 3, True), ({}, 2, False), ({"measure": 20}, 3, False), ({"peers": "random"}, 3, False)],
+    [({}, 5, True), ({}, 4, False), ({"measure": 20}, 5, False), ({"peers": "random"}, 5, False)],
 )
 def test_saps_says_when_it_pairs_at_random(settings, size, warns):
     with warnings.catch_warnings(record=True, action="always") as said:

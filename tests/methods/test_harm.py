@@ -99,7 +99,7 @@ def fine_tune(method, **settings):
 
 def three_fine_tunes(rank, size, better):
     with warnings.catch_warnings(record=True, action="always") as caught:
-        losses = fine_tune("ssgd"), fine_tune("diloco"), fine_tune("diloco", **better)
+        losses = fine_tune("ssgd"), fine_tune("diloco", every=30), fine_tune(**better)
     return losses, [str(each.message) for each in caught if each.category is SettingsWarning]
 
 
@@ -107,6 +107,6 @@ def three_fine_tunes(rank, size, better):
 def test_the_advised_settings_bring_a_short_diloco_near_dense_training():
     (text,) = told("diloco", steps=90)
     (dense, defaults, better), said = run_processes(three_fine_tunes, 2, advised(text))[0]
-    assert said == [text]
+    assert [warning.partition("Take")[0] for warning in said] == [text.partition("Take")[0]]
     assert defaults > 3 * dense
     assert better < 1.15 * dense

@@ -142,7 +142,7 @@ def test_a_frozen_layer_stands_still_with_its_unsent_updates():
             seen.append(next(w.model.parameters()).detach().clone())
 
         seen, w.before_step = [], before_step
-        w.apply = lambda gradient: w.params.sub_(gradient, alpha=0.1)
+        w.apply = lambda gradient, _: w.params.sub_(gradient, alpha=0.1)
         build_method("topk", {"density": 0.05, "select": "updates"}).worker(w)
         assert torch.equal(seen[3], seen[-1])
 

@@ -180,6 +180,7 @@ def results(folder: Path, size: int, *command: str | Path) -> list[str]:
 
 def cases() -> list[tuple[str, dict[str, object]]]:
     more = [("ssgd", {"accumulate": 3}), ("localsgd", {"every": 3}), ("lags", {"dense_below": 10})]
+    more += [(name, {"density": 0.01}) for name in ("topk", "gtopk", "oktopk")]
     names = [n for n, cls in METHODS.items() if cls.traits.synchronous and n != "alone"]
     return [*((name, {}) for name in names), *more]
 

@@ -117,6 +117,10 @@ class ThinwireCallback(Callback):
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Start the method on the model that the strategy has wrapped, or resume it."""
         hook = self.hook = self._settings.begin(trainer.model, trainer.optimizers)
+        loaded, self._loaded = self._loaded, None
+        if loaded is not None:
+            done = trainer.global_step // max(len(trainer.optimizers), 1)
+            hook = self.hook = self._settings.resume(hook, loaded, done)
         steps = trainer.estimated_stepping_batches
         hint = worded(
             code="train with Fabric and tw.rounds()",
@@ -133,9 +137,6 @@ class ThinwireCallback(Callback):
         tell_schedule(schedule)
         if hook.loops and (chooser := hook.loops[0].chooser) is not None:
             chooser.gathered_every = gathered_every
-        loaded, self._loaded = self._loaded, None
-        if loaded is not None:
-            hook.resume(loaded, trainer.global_step // max(len(trainer.optimizers), 1))
 
         def save_shared(save: Any, *args: Any, **kwargs: Any) -> None:
             with hook.shared():

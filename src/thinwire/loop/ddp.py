@@ -13,10 +13,11 @@ from torch.optim import Optimizer
 from thinwire._base.advice import method_words, worded
 from thinwire._base.observing import tell
 from thinwire.errors import InputError
+from thinwire.loop.auto._bare import is_bare
 from thinwire.loop.core._control import Control
-from thinwire.loop.core._refuse import Unsuited, refuse_sharded
+from thinwire.loop.core._refuse import SavedOnBuckets, Unsuited, refuse_sharded
 from thinwire.loop.data._checks import divided_data, warn_of_unequal
-from thinwire.loop.hooks._base import AbstractHook, close_hooks, hook_of
+from thinwire.loop.hooks._base import AbstractHook, Part, close_hooks, hook_of
 from thinwire.loop.hooks._buckets import (
     DDPHook,
     bucket_hook,
@@ -74,9 +75,9 @@ def ddp_hook(
     Call it on every rank before the first forward pass: after Accelerate's `prepare`, or after
     Fabric's `setup`. In one process it changes nothing.
 
-    `ssgd`, `topk` and `gtopk` exchange DDP's buckets during the backward pass, and `density`
-    applies to each bucket. All other methods run as under `distribute`, and take its further
-    arguments. The method's state is saved and loaded with the optimizer's.
+    `ssgd` exchanges DDP's buckets during the backward pass. So do `topk` and `gtopk` with a
+    `density`, which applies to each bucket. All other methods run as under `distribute`, and take
+    its further arguments. The method's state is saved and loaded with the optimizer's.
 
     If one optimizer trains several wrapped models, call it with each; they then share one hook.
     Where no method suits the script, "auto" keeps DDP's exact gradients and says why.
@@ -155,11 +156,13 @@ class HookSettings:
         method: the method.
         options: further arguments of `distribute`.
         by_default: whether neither the script nor its launcher has named the method.
+        bare_name: see `AbstractHook`. `method` then has the published settings.
     """
 
     method: Method
     options: Mapping[str, Any]
     by_default: bool = False
+    bare_name: str = ""
 
     @classmethod
     def of(cls, method: str | Method | None, **arguments: Any) -> HookSettings:
@@ -171,7 +174,8 @@ class HookSettings:
         options = {key: arguments.pop(key) for key in list(arguments) if key in _OPTIONS}
         launch = current_launch()
         method = method or (None if arguments else launch.default)
-        chosen, passes = choose_method(*launch.method_for(method or "gtopk", arguments))
+        named, settings = launch.method_for(method or "gtopk", arguments)
+        chosen, passes = choose_method(named, settings)
         idle = [key for key in options if key not in ("deadline", "interface")]
         as_buckets = passes == 1 and not idle
         if as_buckets and isinstance(chosen, DDP) and chosen == DDP(compress=chosen.compress):
@@ -184,7 +188,9 @@ class HookSettings:
                 f"{idle[0]} has no effect with ssgd, topk and gtopk, which work on DDP's buckets"
             )
         options |= {"accumulate": passes} if passes > 1 else {}
-        return cls(chosen, options, by_default=method is None and launch.method is None)
+        by_default = method is None and launch.method is None
+        bare_name = str(named) if is_bare(named, settings) and not by_default else ""
+        return cls(chosen, options, by_default, bare_name)
 
     def begin(self, wrapped: nn.Module, optimizers: Sequence[Any]) -> AbstractHook:
         """Start the method for a trainer, whose DDP may have left out its first broadcast."""
@@ -196,14 +202,23 @@ class HookSettings:
                     check_wrapper(ddp)
                 check_optimizers(hook.model, plain)
             except Unsuited as problem:
-                hook.close()
-                models = {hook.model: next(iter(hook.wrappers), None)}
-                (hook,) = fall_back(problem, self.method, models, True, self.options)
+                hook = _hand_over(hook, problem, plain)
             else:
                 hook.begin(plain)
         else:
             hook.check_optimizers(list(map(unwrapped, optimizers)))
         current_launch().on_start(wrapped)
+        return hook
+
+    @staticmethod
+    def resume(hook: AbstractHook, parts: Mapping[int, Part], steps: int) -> AbstractHook:
+        """`AbstractHook.resume` for a trainer. Returns the hook that trains from now on."""
+        try:
+            hook.resume(parts, steps)
+        except SavedOnBuckets as problem:
+            assert isinstance(hook, LoopHook)
+            hook = _hand_over(hook, problem, [loop.optimizer for loop in hook.loops])
+            hook.resume(parts, steps)
         return hook
 
     def attach(self, wrapped: nn.Module, compare: bool = False) -> tuple[AbstractHook, bool]:
@@ -235,7 +250,8 @@ class HookSettings:
         if self.by_default and ddp is not None and not group_of(ddp).rank():
             _point_out_default(self.method)
         compare |= bool(kept)
-        if by_buckets(self.method):
+        bare_name = "" if ddp is None else self.bare_name
+        if by_buckets(self.method) and not bare_name:
             if any(model.get_parameter(name).requires_grad for name in kept):
                 raise InputError(
                     worded(
@@ -246,8 +262,17 @@ class HookSettings:
                 )
             return bucket_hook(self.method, model, ddp, compare, self.options), compare
         hook = LoopHook(self.method, model, ddp, self.options)
+        hook.bare_name = bare_name
         hook.open()
         return hook, compare
+
+
+def _hand_over(hook: LoopHook, problem: Unsuited, optimizers: Sequence[Optimizer]) -> AbstractHook:
+    """Replace a trainer's hook by the one that it falls back on. All ranks call. Blocks."""
+    hook.hand_over()
+    (successor,) = fall_back(problem, hook, {hook.model: next(iter(hook.wrappers), None)}, True)
+    successor.check_optimizers(optimizers)
+    return successor
 
 
 def _point_out_default(method: Method) -> None:
@@ -255,7 +280,7 @@ def _point_out_default(method: Method) -> None:
         f"no method was named, so the default applies: gtopk, which is lossy. Each step exchanges "
         f"only the largest {100 * getattr(method, 'density', 1):g} % of the gradient, and the rest "
         'comes later. Pass method="auto" to have one chosen, method="ddp" for exact gradients, or '
-        'method="gtopk" to keep this one'
+        'method="gtopk" for settings that suit this training'
     )
 
 

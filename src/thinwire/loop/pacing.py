@@ -7,7 +7,7 @@ import math
 import statistics
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, Protocol, TypeVar
 
 from thinwire._base.patching import substitute
 from thinwire._base.torch_internals import inner_schedulers
@@ -327,7 +327,14 @@ def _following(step: Callable[..., None], pacer: Pacer, loop: Loop) -> Callable[
     return follow
 
 
-def schedulers_of(loops: Sequence[Loop]) -> list[tuple[Any, Loop]]:
+class _HasOptimizer(Protocol):
+    optimizer: Any
+
+
+_Owner = TypeVar("_Owner", bound=_HasOptimizer)
+
+
+def schedulers_of(loops: Sequence[_Owner]) -> list[tuple[Any, _Owner]]:
     """The schedulers of the loops' optimizers, without those that another one steps."""
     found = alive("torch.optim.lr_scheduler", "LRScheduler", loops[0].optimizer)
     inner = {id(each) for outer in found for each in inner_schedulers(outer)}

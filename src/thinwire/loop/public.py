@@ -17,8 +17,9 @@ from torch import nn
 
 from thinwire._base.flat import Flat, digest
 from thinwire.errors import InputError
+from thinwire.loop.auto._bare import BareName, facts_of, is_bare
 from thinwire.loop.auto._chooser import Chooser
-from thinwire.loop.auto._length import scheduled_steps
+from thinwire.loop.auto._length import LengthWatch, scheduled_steps
 from thinwire.loop.core._catching_up import allow_skipping
 from thinwire.loop.core._control import connect_ranks
 from thinwire.loop.core._loop import Loop
@@ -41,6 +42,7 @@ from thinwire.loop.record._journal import Asked, Training, asked
 from thinwire.loop.record._start import start_journal
 from thinwire.loop.shared._own_loop import keep_one_model
 from thinwire.methods import Auto, Method, build_method, load_method
+from thinwire.methods._fitting import RULES, Facts, fitted
 from thinwire.methods.fit import check_optimizer
 from thinwire.methods.table import python_arguments, split_spec
 from thinwire.wire.rendezvous import place_from_environment
@@ -157,7 +159,8 @@ def distribute(
         log_every: steps between lines of the record, and between scalars; at least 1.
         settings: the method's settings, such as `every=20`. Methods that send during backward
             (wfbp, lags) take `accumulate`, the number of backward passes before each step. It is 1
-            by default, and they send in the last pass.
+            by default, and they send in the last pass. Without any setting, topk, gtopk, oktopk,
+            lags, saps, odsgd, adsp, ashl and diloco get those that suit the training.
 
     Returns:
         The same model and optimizer.
@@ -205,19 +208,31 @@ def begin_loops(
     loops: list[Loop] = []
     for each in optimizers:
         check(model, each)
+    given = _DEFAULTS | arguments
+    settings = {key: value for key, value in arguments.items() if key not in _DEFAULTS}
+    bare = is_bare(given["method"], settings)
     try:
         for each in optimizers:
-            loops.append(_begin(model, each, **_DEFAULTS | arguments))
+            loops.append(_begin(model, each, bare, **given))
     except BaseException as error:
         end_loops(loops, error)
         raise
     if loops[0].comm.size > 1:
         loops[0].after_step.append(UnexchangedCheck(model, _exchanged, lambda: loops[0].inside_ddp))
     if isinstance(auto := loops[0].method, Auto):
-        given = _DEFAULTS | arguments
         chooser = Chooser(loops, auto, given["clipping"], given["non_finite"])
         for loop in loops:
             loop.chooser = chooser
+    if bare:
+        fitting = BareName(
+            loops, lambda method: rules_for(method, 1, given["clipping"], given["non_finite"])
+        )
+        for loop in loops:
+            loop.fitting = fitting
+    if (first := loops[0]).comm.size > 1 and type(first.method) in RULES:
+        watch = LengthWatch(first.optimizer, first.comm, first.cautions.length)
+        first.after_step.append(watch.after_step)
+        first.stops.append(watch.stop)
     return loops
 
 
@@ -228,6 +243,8 @@ def _exchanged() -> list[nn.Parameter]:
 def _begin(
     model: nn.Module,
     optimizer: torch.optim.Optimizer,
+    bare: bool,
+    /,
     *,
     method: str | Method,
     name: str,
@@ -242,6 +259,8 @@ def _begin(
 ) -> Loop:
     wanted = asked(*map(settings.pop, ("record", "tensorboard", "progress", "log_every")))
     chosen, accumulate = choose_method(method, settings)
+    if bare:
+        chosen = fitted(type(chosen), Facts(ranks=size()))
     check_method(chosen, model, size())
     if samples is not None:
         _check_samples(samples, chosen)
@@ -263,7 +282,11 @@ def _begin(
     comm = connect_ranks(chosen, flat.params_P.numel(), expected, options)
     loop = Loop(chosen, model, optimizer, flat, comm, seed, rules)
     loop.samples = samples
+    # A single rank keeps the published settings, but its server must wait for a checkpoint's.
+    loop.is_settled = not bare or (comm.size == 1 and not chosen.num_servers)
     try:
+        if type(chosen) in RULES:
+            loop.cautions.facts = facts_of(model, [optimizer], comm.size)
         loop.begin()
         watch_gradients(loop)
         allow_skipping(loop)

@@ -16,10 +16,12 @@ from typing import Any, Literal, TypeAlias, cast
 import torch
 
 from thinwire.compress import memory_for
+from thinwire.errors import InputError
 from thinwire.gossip.hub import average_all
 from thinwire.gossip.steps import evaluated_batches, spend_passes
 from thinwire.methods.base import Traits
 from thinwire.methods.outer import outside
+from thinwire.methods.rounds import check_lr_scale
 from thinwire.worker import Batch, Worker
 
 Select: TypeAlias = Literal["gradients", "updates"]
@@ -53,8 +55,9 @@ class Updates:
     """Takes the place of `Gradients`. Each worker steps by itself, and sends the entries in which
     its weights are furthest from the global model. The rest stays in its weights."""
 
-    def __init__(self, w: Worker):
+    def __init__(self, w: Worker, lr_scale: float = 1.0):
         self._w = w
+        self._lr_scale = lr_scale
         self._global_P = w.remember_model("global")
         self._weight = 1.0
         # The weights hold what is unsent, so this is filled anew in each step, and never saved.
@@ -67,7 +70,7 @@ class Updates:
 
     def compute(self, batch: Batch) -> torch.Tensor:
         """See `Gradients`. The gradient is left alone, because a script may still read it."""
-        self._w.apply(self._w.gradient(batch))
+        self._w.apply(self._w.gradient(batch), self._lr_scale)
         return self.unsent(batch)
 
     def unsent(self, batch: Batch) -> torch.Tensor:
@@ -93,7 +96,16 @@ class Updates:
                 )
 
 
-SOURCES = {"gradients": Gradients, "updates": Updates}
+def source_for(w: Worker, select: Select, lr_scale: float) -> Gradients | Updates:
+    """What a worker with these settings selects from."""
+    return Updates(w, lr_scale) if select == "updates" else Gradients(w)
+
+
+def check_source(select: Select, lr_scale: float) -> None:
+    """Raise an InputError for settings that `source_for` doesn't take."""
+    check_lr_scale(lr_scale)
+    if lr_scale != 1 and select != "updates":
+        raise InputError(f"lr_scale = {lr_scale} needs select = 'updates'")
 
 
 class _TraitsBySelect:

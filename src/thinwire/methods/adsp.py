@@ -21,6 +21,7 @@ from thinwire.methods.base import Paper, Traits, Tuned, repr_without_defaults
 from thinwire.methods.changes import Changes, ChangesRule, Down, check_down
 from thinwire.methods.cycles import Cycle, cycles
 from thinwire.methods.ranges import check_at_least
+from thinwire.methods.rounds import check_lr_scale
 from thinwire.methods.serving import (
     Center,
     Commit,
@@ -70,6 +71,7 @@ class ADSP(Served):
             are carried over.
         down: "topk" gives a reply as many entries as a commit, with error feedback. The server
             then keeps a copy of the model for each worker, and each worker one more.
+        lr_scale: multiplies the learning rate of each worker's own steps, as in `localsgd` (ours).
 
     Example:
         >>> ADSP(check=60, commits=1, floor=10).rate
@@ -84,6 +86,7 @@ class ADSP(Served):
     local: Literal["steps", "accumulate"] = "steps"
     density: float = 1.0
     down: Down = "none"
+    lr_scale: float = 1.0
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Hu, Wang and Wu",
@@ -106,15 +109,18 @@ class ADSP(Served):
         check_at_least(0, check=self.check, floor=self.floor, target=self.target)
         check_at_least(1, commits=self.commits)
         check_choices(self)
+        check_lr_scale(self.lr_scale)
         if self.target and self.rate == "fixed":
             raise InputError(f"target = {self.target} has no effect with rate = 'fixed'")
         check_density(self.density)
         check_down(self.down, self.density)
         if self.density < 1 and self.local == "accumulate":
             raise InputError(f"density = {self.density} needs local = 'steps'")
+        if self.lr_scale != 1 and self.local == "accumulate":
+            raise InputError(f"lr_scale = {self.lr_scale} needs local = 'steps'")
 
     def __repr__(self) -> str:
-        return repr_without_defaults(self, "density", "down")
+        return repr_without_defaults(self, "density", "down", "lr_scale")
 
     def rule(self, center: Center) -> Rule:
         """See `Served`."""
@@ -122,7 +128,9 @@ class ADSP(Served):
 
     def work(self, w: Worker, commit: Commit) -> None:
         """See `Served`."""
-        changes = Changes(w, self.down) if self.local == "steps" else _Sums(w)
+        changes = (
+            Changes(w, self.down, lr_scale=self.lr_scale) if self.local == "steps" else _Sums(w)
+        )
         first, seconds, trip = w.steps, 0.0, 0.0
 
         def step(grad_P: torch.Tensor) -> None:

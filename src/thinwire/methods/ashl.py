@@ -16,6 +16,7 @@ from thinwire.methods.base import Paper, Traits, repr_without_defaults
 from thinwire.methods.changes import Changes, ChangesRule, Down, check_down
 from thinwire.methods.cycles import Cycle, cycles
 from thinwire.methods.ranges import check_at_least
+from thinwire.methods.rounds import check_lr_scale
 from thinwire.methods.serving import Center, Commit, Message, Replies, Rule, Served, served_traits
 from thinwire.worker import Worker
 
@@ -57,6 +58,7 @@ class ASHL(Served):
         coarse_density: share of entries in a coarse commit.
         down: "topk" gives a reply as many entries as a commit, with error feedback. The server
             then keeps a copy of the model for each worker, and each worker one more.
+        lr_scale: multiplies the learning rate of each worker's own steps, as in `localsgd` (ours).
 
     Example:
         >>> ASHL(variant="released", threshold=0.3).coarse
@@ -71,6 +73,7 @@ class ASHL(Served):
     variant: Literal["adaptive", "released"] = "adaptive"
     coarse_density: float = 1.0
     down: Down = "none"
+    lr_scale: float = 1.0
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Shen, Tang, Zhou, Zhang, Jia, Yu, Zhang and Li",
@@ -99,6 +102,7 @@ class ASHL(Served):
         if not 0 < self.coarse_density <= 1:
             raise InputError(f"coarse_density = {self.coarse_density}; valid: above 0, at most 1")
         check_choices(self)
+        check_lr_scale(self.lr_scale)
         check_down(self.down, min(self.density, self.coarse_density))
         if self.variant == "released" and (self.coarse_density < 1 or self.down != "none"):
             raise InputError(
@@ -107,7 +111,7 @@ class ASHL(Served):
             )
 
     def __repr__(self) -> str:
-        return repr_without_defaults(self, "coarse_density", "down")
+        return repr_without_defaults(self, "coarse_density", "down", "lr_scale")
 
     def rule(self, center: Center) -> Rule:
         """See `Served`."""
@@ -115,7 +119,7 @@ class ASHL(Served):
 
     def work(self, w: Worker, commit: Commit) -> None:
         """See `Served`."""
-        changes = Changes(w, self.down, released=self.variant == "released")
+        changes = Changes(w, self.down, released=self.variant == "released", lr_scale=self.lr_scale)
         steps, density = 1.0, self.density
         transfer = select = 0.0
 

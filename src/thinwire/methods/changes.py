@@ -51,9 +51,11 @@ class Changes:
         released: as in ASHL's released code: each layer has the density, and unsent entries are
             lost. Otherwise they are added to the next commit, and under any optimizer but SGD they
             stay in the worker's weights until then.
+        lr_scale: multiplies the learning rate.
     """
 
-    def __init__(self, w: Worker, down: Down, released: bool = False):
+    def __init__(self, w: Worker, down: Down, released: bool = False, lr_scale: float = 1.0):
+        self._lr_scale = lr_scale
         self._w, self._first, self._released = w, w.steps, released
         self._start_P = torch.empty_like(w.params)  # the last reply, less what is still unsent
         self._copy_P = torch.empty_like(w.params) if down == "topk" else None
@@ -71,7 +73,10 @@ class Changes:
         """Take a local step."""
         if self._w.steps == self._first:  # a user's loop may load weights until now
             self._start_P.copy_(self._w.params)
-        self._w.apply(grad_P)
+        if self._lr_scale == 1:
+            self._w.apply(grad_P)
+        else:  # under `serve` a worker takes itself for the only one, and would ignore the factor
+            self._w.replica.apply(grad_P, self._lr_scale)
 
     def change(self) -> torch.Tensor:
         """All that the server hasn't got yet, (P,)."""

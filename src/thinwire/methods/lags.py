@@ -20,7 +20,7 @@ from thinwire.compress.cost import scatter_work, selection_work
 from thinwire.compress.warmup import check_warmup, warmed
 from thinwire.errors import InputError, check_choices
 from thinwire.methods._replanning import steps_until_check, was_warming_up
-from thinwire.methods._selecting import Select, Updates, by_select
+from thinwire.methods._selecting import Select, Updates, by_select, check_source
 from thinwire.methods.base import (
     Look,
     Method,
@@ -113,6 +113,8 @@ class LAGS(Method):
             keeps the rest in its weights. That takes two more vectors, and one dense average at
             the end. The entries then travel during the whole next step, and `adaptive` chooses
             one density for all tensors, at which they fit into that step.
+        lr_scale: multiplies the learning rate of each worker's own steps, as in `localsgd` (ours).
+            It needs `select="updates"`.
 
     Example:
         >>> LAGS(density=0.001).adaptive
@@ -127,6 +129,7 @@ class LAGS(Method):
     packing: Packing = "auto"
     delta_every: int = 0
     select: Select = "gradients"
+    lr_scale: float = 1.0
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Shi, Tang, Wang, Zhao, Li and Chu",
@@ -157,12 +160,13 @@ class LAGS(Method):
         return 5 if self.adaptive else 2  # it looks at the times of its first steps
 
     def __repr__(self) -> str:
-        return repr_without_defaults(self, "select")
+        return repr_without_defaults(self, "select", "lr_scale")
 
     def __post_init__(self) -> None:
         check_warmup(self.density, self.warmup)
         check_packing(self.packing)
         check_choices(self)
+        check_source(self.select, self.lr_scale)
         for key in ("dense_below", "merge", "delta_every"):
             if getattr(self, key) < 0:
                 raise InputError(f"{key} = {getattr(self, key)}: at least 0 is needed")
@@ -452,7 +456,7 @@ class _Step:
     def _apply_updates(self, updates: Updates, gradient: torch.Tensor) -> None:
         updates.memory_P = self._next_memory()
         updates.apply(self._direction)
-        self._w.apply(gradient)
+        self._w.apply(gradient, self._method.lr_scale)
 
     def _begin(self, batch: Batch) -> Sending:
         self._warm()

@@ -16,7 +16,7 @@ from thinwire.compress.coded import Packing, check_packing, form_for, prepare_co
 from thinwire.compress.cost import merge_work, scan_work, scatter_work, selection_work
 from thinwire.compress.warmup import check_warmup, num_warmed
 from thinwire.errors import InputError, check_choices
-from thinwire.methods._selecting import SOURCES, Select, by_select
+from thinwire.methods._selecting import Select, by_select, check_source, source_for
 from thinwire.methods.base import (
     Look,
     Method,
@@ -63,6 +63,8 @@ class OkTopk(Method):
             worker takes its own optimizer's step, sends the largest of its unsent updates, and
             keeps the rest in its weights. That takes two more vectors, and one dense average at
             the end.
+        lr_scale: multiplies the learning rate of each worker's own steps, as in `localsgd` (ours).
+            It needs `select="updates"`.
 
     Example:
         >>> OkTopk(density=0.001).estimate_every
@@ -75,6 +77,7 @@ class OkTopk(Method):
     balance_every: int = 64
     packing: Packing = "auto"
     select: Select = "gradients"
+    lr_scale: float = 1.0
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Li and Hoefler",
@@ -104,12 +107,13 @@ class OkTopk(Method):
         return self.estimate_every
 
     def __repr__(self) -> str:
-        return repr_without_defaults(self, "select")
+        return repr_without_defaults(self, "select", "lr_scale")
 
     def __post_init__(self) -> None:
         check_warmup(self.density, self.warmup)
         check_packing(self.packing)
         check_choices(self)
+        check_source(self.select, self.lr_scale)
         for key in ("estimate_every", "balance_every"):
             if getattr(self, key) < 1:
                 raise InputError(f"{key} = {getattr(self, key)}: at least 1 is needed")
@@ -117,7 +121,7 @@ class OkTopk(Method):
     def worker(self, w: Worker) -> None:
         """See `Method`."""
         numel = w.params.numel()
-        source = SOURCES[self.select](w)
+        source = source_for(w, self.select, self.lr_scale)
         memory = source.memory_P
         prepare(memory)
         first = num_warmed(self.density, 0, self.warmup, numel)

@@ -123,14 +123,19 @@ def check_rounds(every: int, pace: str = "equal", lr_scale: float = 1.0, lr_ramp
         raise InputError(f"every = {every}: at least 1 is needed")
     if pace not in ("equal", "speed"):
         raise InputError(f"pace = {pace!r}; valid: equal, speed")
-    if not 0 < lr_scale < math.inf:
-        raise InputError(f"lr_scale = {lr_scale}: a finite number above 0 is needed")
+    check_lr_scale(lr_scale)
     if lr_ramp < 0:
         raise InputError(f"lr_ramp = {lr_ramp}: a number of steps, 0 or more, is needed")
     if lr_ramp and lr_scale == 1:
         raise InputError(
             "lr_ramp has no effect without lr_scale: add lr_scale=1.4, or leave it out"
         )
+
+
+def check_lr_scale(lr_scale: float) -> None:
+    """Raise an InputError for what is no factor on a learning rate."""
+    if not 0 < lr_scale < math.inf:
+        raise InputError(f"lr_scale = {lr_scale}: a finite number above 0 is needed")
 
 
 def check_outer(outer_lr: float, outer_momentum: float = 0.0) -> None:

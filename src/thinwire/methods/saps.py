@@ -18,7 +18,15 @@ from thinwire.gossip import steps
 from thinwire.gossip.hub import average_all
 from thinwire.gossip.peers import Coordinator, Rule
 from thinwire.gossip.rates import LinkRates
-from thinwire.methods.base import Method, Paper, Traits, Tuned, local_model_traits
+from thinwire.methods.base import (
+    Method,
+    Paper,
+    Traits,
+    Tuned,
+    local_model_traits,
+    repr_without_defaults,
+)
+from thinwire.methods.rounds import check_lr_scale
 from thinwire.seeds import seed_for
 from thinwire.units import parse_rate
 from thinwire.wire.packet import Packet
@@ -53,6 +61,7 @@ class SAPS(Method):
             then don't repeat bit for bit. 0 keeps the cluster's rates. A loop of your own has no
             others than the measured ones.
         evaluate: during the run, test the "first" worker's model or the "mean" of all.
+        lr_scale: multiplies the learning rate of each worker's own steps, as in `localsgd` (ours).
 
     Example:
         >>> SAPS(threshold="1.45 Mbit/s", measure=20).window
@@ -65,6 +74,7 @@ class SAPS(Method):
     window: int = 10
     measure: int = 0
     evaluate: steps.Evaluated = "first"
+    lr_scale: float = 1.0
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Tang, Shi and Chu",
@@ -94,9 +104,13 @@ class SAPS(Method):
         """See `Method`."""
         return max(steps.SAMPLE_STEPS, 2 * self.window, self.measure)
 
+    def __repr__(self) -> str:
+        return repr_without_defaults(self, "lr_scale")
+
     def __post_init__(self) -> None:
         check_density(self.density)
         check_choices(self)
+        check_lr_scale(self.lr_scale)
         if self.window < 1:
             raise InputError(f"window = {self.window}: at least 1 round is needed")
         if self.measure < 0:
@@ -120,7 +134,7 @@ class SAPS(Method):
                 pairs = coordinator.pairs(w.steps)
             peer = next((a + b - w.rank for a, b in pairs if w.rank in (a, b)), None)
             if peer is None:
-                w.apply(steps.weighted_gradient(w, batch))
+                w.apply(steps.weighted_gradient(w, batch), self.lr_scale)
             else:
                 self._exchange_and_step(w, batch, peer, links)
             coordinator.record(w.steps, pairs)
@@ -163,4 +177,4 @@ class SAPS(Method):
             own_K.add_(arrival.packet.buffers[0].to(own_K.device)).div_(2)
             w.params.index_copy_(0, index_K, own_K)
             w.comm.spend(scatter_work(k))
-        w.apply(gradient)
+        w.apply(gradient, self.lr_scale)

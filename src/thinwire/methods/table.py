@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import ast
 import dataclasses
 import importlib
 import importlib.util
 import inspect
 import json
+import re
 import sys
 import tomllib
 import typing
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, TypeVar
 
 import msgspec
@@ -235,6 +237,21 @@ def build_method(name: str, settings: Mapping[str, Any]) -> Method:
     """
     name, settings = resolve_alias(name, settings)
     return convert_settings(load_method(name), name, settings)
+
+
+def method_from_repr(text: str, kinds: Iterable[type[Method]]) -> Method | None:
+    """The method with this `repr`, as a checkpoint stores it, if it is of one of these classes.
+
+    >>> method_from_repr("LocalSGD(every=20, pace='speed')", [LocalSGD])
+    LocalSGD(every=20, pace='speed')
+    >>> method_from_repr("TopK(density=0.1)", [LocalSGD])
+    """
+    for kind in kinds:
+        if text.startswith(f"{kind.__name__}("):
+            pairs = re.findall(r"(\w+)=([^,)]+)", text)
+            settings = {key: ast.literal_eval(value) for key, value in pairs}
+            return convert_settings(kind, kind.__name__, settings)
+    return None
 
 
 def convert_settings(cls: type[T], group: str, values: Mapping[str, Any]) -> T:

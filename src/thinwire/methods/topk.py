@@ -12,7 +12,7 @@ from thinwire.compress.coded import Packing, check_packing, form_for, is_coded, 
 from thinwire.compress.cost import scatter_work, selection_work
 from thinwire.compress.warmup import check_warmup, num_warmed
 from thinwire.errors import check_choices
-from thinwire.methods._selecting import SOURCES, Select, by_select
+from thinwire.methods._selecting import Select, by_select, check_source, source_for
 from thinwire.methods.base import (
     Look,
     Method,
@@ -48,6 +48,8 @@ class TopK(Method):
             worker takes its own optimizer's step, sends the largest of its unsent updates, and
             keeps the rest in its weights. That takes two more vectors, and one dense average at
             the end.
+        lr_scale: multiplies the learning rate of each worker's own steps, as in `localsgd` (ours).
+            It needs `select="updates"`.
 
     Example:
         >>> TopK(density=0.001).density
@@ -58,6 +60,7 @@ class TopK(Method):
     warmup: int = 0
     packing: Packing = "auto"
     select: Select = "gradients"
+    lr_scale: float = 1.0
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Aji and Heafield",
@@ -86,12 +89,13 @@ class TopK(Method):
         return "topk"
 
     def __repr__(self) -> str:
-        return repr_without_defaults(self, "select")
+        return repr_without_defaults(self, "select", "lr_scale")
 
     def __post_init__(self) -> None:
         check_warmup(self.density, self.warmup)
         check_packing(self.packing)
         check_choices(self)
+        check_source(self.select, self.lr_scale)
 
     def sent_bytes(
         self, numel: int, size: int, steps: int, hosts: tuple[int, ...] | None = None
@@ -107,7 +111,7 @@ class TopK(Method):
     def worker(self, w: Worker) -> None:
         """See `Method`."""
         numel = w.params.numel()
-        source = SOURCES[self.select](w)
+        source = source_for(w, self.select, self.lr_scale)
         memory = source.memory_P
         prepare(memory)
         prepare_coding(self.packing, num_warmed(self.density, 0, self.warmup, numel), memory)

@@ -18,6 +18,7 @@ from thinwire.report.workers import lone_workers, unfelt_speeds
 _ACCURACY_LOSS = 0.01
 _HIGHER_LOSS = 0.03
 _MOST_NOTES = 4
+_WARNING = "Warning: "
 _NAMES = {"ddp": "plain DDP", "ssgd": "S-SGD without overlap", "alone": "one machine"}
 
 
@@ -175,10 +176,13 @@ def _loss(comparison: Comparison, row: MethodSummary) -> str:
 
 def cautions(record: Record) -> list[str]:
     """The remarks without which the verdict would be misread."""
+    notes = (note.text for run in record.runs for note in run.notes)
+    warnings = list(dict.fromkeys(text for text in notes if text.startswith(_WARNING)))
     wires = [run.start.settings.get("wire") for run in record.runs]
     if not any(isinstance(wire, dict) and wire.get("emulate") for wire in wires):
-        return lone_workers(record)
+        return [*warnings, *lone_workers(record)]
     return [
+        *warnings,
         "Emulated: the slower machines of the cluster are real processes that sleep after "
         "computing. The network is the real one, not the one described.",
         *lone_workers(record),
@@ -310,6 +314,8 @@ def _note_remarks(record: Record) -> list[str]:
     notes: dict[str, list[tuple[str, str]]] = {}
     for run in record.runs:
         for note in run.notes:
+            if note.text.startswith(_WARNING):
+                continue
             alike = re.sub(r"\d+(\.\d+)?", "#", note.text)
             where = f"{run.start.label} seed {run.start.seed}"
             notes.setdefault(alike, []).append((where, note.text.rstrip(".")))

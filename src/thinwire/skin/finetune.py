@@ -17,6 +17,7 @@ from torchvision.transforms import v2
 
 from thinwire import loop
 from thinwire.errors import InputError
+from thinwire.methods import build_method
 from thinwire.skin.clinic import Clinic
 from thinwire.skin.detector import Corners, annotated
 from thinwire.skin.encoders import Encoders, crop, frozen_encoders, open_image, pretrained
@@ -163,8 +164,9 @@ def _train(
     counts = clinic.labels[views.rows].bincount(minlength=classes)
     # Logit adjustment balances the classes without the huge weights that rare ones would get.
     prior = counts.clamp(min=1).log().to(device)
+    method = build_method(settings.method, {})  # a bare name would get other settings
     loop.distribute(
-        model, optimizer, method=settings.method, name=run.name, deadline=_DEADLINE, progress=False
+        model, optimizer, method=method, name=run.name, deadline=_DEADLINE, progress=False
     )
     loop.load(folder, loader=loader, schedule=schedule)
     while schedule.last_epoch < steps:

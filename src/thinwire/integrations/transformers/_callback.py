@@ -144,7 +144,7 @@ class _RankEvents(TrainerCallback):
         )
         tell_schedule(schedule)
         if checkpoint and state.global_step:
-            _resume(trainer, hook, Path(checkpoint), loader)
+            hook = self.hook = _resume(trainer, hook, Path(checkpoint), loader)
         if hook.comm.size > 1 and not hook.comm.rank:
             _warn_of_broadcast(trainer)
             _warn_of_double_division(trainer)
@@ -229,12 +229,13 @@ def _eval_save_periods(args: Any, state: Any, loader: Any) -> list[int]:
     return [int(period) for period in periods if period]
 
 
-def _resume(trainer: Any, hook: AbstractHook, checkpoint: Path, loader: Any) -> None:
+def _resume(trainer: Any, hook: AbstractHook, checkpoint: Path, loader: Any) -> AbstractHook:
     parts = read_parts(hook, checkpoint)
     if hook.comm.rank and any(part["weights"] != hook.digests() for part in parts.values()):
         parts = {}  # another run has left this checkpoint on this host
-    hook.resume(parts, trainer.state.global_step)
+    hook = HookSettings.resume(hook, parts, trainer.state.global_step)
     checkpoints.report_shifted_epoch(trainer, loader)
+    return hook
 
 
 def _prepare(trainer: Any) -> None:

@@ -7,25 +7,21 @@ the rule is asked again whenever the run departs from what it was told; see `_fo
 
 from __future__ import annotations
 
-import ast
 import math
 import os
-import re
 import statistics
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from itertools import pairwise
 from typing import Any
 
 import torch
 
 from thinwire._base.advice import method_words, worded
-from thinwire._base.observing import tell
 from thinwire._base.patching import Patch
 from thinwire.loop.auto._drift import DriftMeter
 from thinwire.loop.auto._following import Following, Report, StepClock, following_from
-from thinwire.loop.auto._length import scheduled_steps
+from thinwire.loop.auto._length import epoch_steps, scheduled_steps
 from thinwire.loop.auto._links import slowest, time_all_reduce
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._steps import rules_for
@@ -33,12 +29,12 @@ from thinwire.loop.data._timing import LoadingClock
 from thinwire.loop.pacing import waited
 from thinwire.measure.host import memory_facts
 from thinwire.methods import Auto, Method, SparseLoCo, build_method, load_method
+from thinwire.methods.table import method_from_repr
 from thinwire.planner.kinds import Kind, kind_of, peak_rate
 from thinwire.planner.options import ASSUMED_STEPS, options_for
 from thinwire.planner.rule import ADVISED, Advice, Option, Situation, advise, is_better
 from thinwire.wire.base import Comm, Work
 from thinwire.wire.hosts import levels_of
-from thinwire.wire.virtual.remote import RemoteComm
 
 TIMED_STEPS = 7
 """No advised round length divides it, so the chosen method starts inside a round."""
@@ -95,7 +91,7 @@ class Chooser:
 
     def adopt(self, saved: str, size: int, steps: int, state: Mapping[str, Any] | None) -> None:
         """See `Choosing`. A checkpoint without a state keeps its method to the end."""
-        method = _parse(saved)
+        method = method_from_repr(saved, map(load_method, ("auto", *ADVISED)))
         if method is None:
             return
         if method != self._first.method or self.pending:
@@ -428,16 +424,7 @@ class Chooser:
             return self._following.length if self._following.length >= first.steps else 0
         if len(self._times) < TIMED_STEPS:
             return 0
-        return scheduled_steps(first, self._epoch(), probe=True)
-
-    def _epoch(self) -> float:
-        """The steps of a pass over the loader that has fed the timed steps; 0 if unknown."""
-        # Lengths whose batches came in each of the last steps; a test set's came all at once.
-        steady = [n for n in self._batches[-1] if n and self._batches[-1][n] > self._batches[-2][n]]
-        if len(steady) != 1:
-            return 0.0
-        counts = [each[steady[0]] for each in self._batches]
-        return steady[0] / max(statistics.median(b - a for a, b in pairwise(counts)), 1)
+        return scheduled_steps(first, epoch_steps(self._batches), probe=True)
 
     def _busy(self) -> float:
         """A clock that stands still while this rank waits for other ranks, or for a loader during
@@ -445,10 +432,7 @@ class Chooser:
         return self._comm.now() - waited(self._loops) - self._loading.total
 
     def _say(self, text: str) -> None:
-        if self._comm.rank == 0 and not isinstance(self._comm, RemoteComm):
-            tell(text)  # the virtual cluster prints the record's notes itself
-        if self._first.journal is not None:
-            self._first.journal.note(text)
+        self._first.say(text)
 
 
 def _apart(method: Method) -> bool:
@@ -481,16 +465,3 @@ def _spare_memory() -> float:
     """Bytes of host memory that this rank may take; infinite where the system doesn't say."""
     total, available = memory_facts()
     return 0.8 * available / int(os.environ.get("LOCAL_WORLD_SIZE", 1)) if total else math.inf
-
-
-def _parse(text: str) -> Method | None:
-    """The method with this `repr`, if it is one that `auto` may choose.
-
-    >>> _parse("LocalSGD(every=20, pace='speed')"), _parse("TopK(density=0.1)")
-    (LocalSGD(every=20, pace='speed'), None)
-    """
-    for name in ("auto", *ADVISED):
-        if text.startswith(f"{load_method(name).__name__}("):
-            pairs = re.findall(r"(\w+)=([^,)]+)", text)
-            return build_method(name, {key: ast.literal_eval(value) for key, value in pairs})
-    return None

@@ -3,20 +3,91 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
+import statistics
+from collections import Counter
+from collections.abc import Callable, Sequence
+from itertools import pairwise
 from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any
 
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR
 
 from thinwire._base.torch_internals import inner_schedulers
 from thinwire.loop.core._loop import Loop
+from thinwire.loop.data._timing import LoadingClock
+from thinwire.loop.hooks._wrappers import alive
 from thinwire.loop.pacing import schedulers_of
+from thinwire.wire.base import Comm
 
 _LONGEST = 1 << 24
 
+_WATCHED = 4
+"""Steps after which a scheduler shows whether it counts steps or epochs."""
 
-def scheduled_steps(loop: Loop, epoch: float = 0.0, *, probe: bool = False) -> int:
+
+class LengthWatch:
+    """Finds a script's length in its first steps, so that a warning needn't wait for its end.
+
+    Args:
+        optimizer: the script's optimizer.
+        comm: this rank's endpoint.
+        on_length: called at most once with the steps of the whole training; 0 if unknown.
+
+    Attributes:
+        stop: ends the watch.
+    """
+
+    def __init__(self, optimizer: Optimizer, comm: Comm, on_length: Callable[[int], None]):
+        self.optimizer = optimizer
+        self.comm = comm
+        self.steps = 0
+        self._on_length = on_length
+        self._is_new = False
+        self._loading = LoadingClock(float)  # it only counts, so its clock stays at 0
+        self._batches: list[Counter[int]] = []
+        self.stop = self._loading.start()
+
+    def after_step(self, *_: Any) -> None:
+        """The optimizer has stepped."""
+        if self.steps == _WATCHED:
+            return
+        self.steps += 1
+        self._batches.append(self._loading.batches.copy())
+        if self.steps == 1:
+            # The count of a resumed scheduler doesn't show whether it is of steps or of epochs.
+            self._is_new = any(each.last_epoch <= 1 for each, _ in schedulers_of([self]))
+        elif self.steps == _WATCHED:
+            self.stop()
+            if self._is_new:
+                self._on_length(scheduled_steps(self, epoch_steps(self._batches), probe=True))
+
+
+def epoch_steps(batches: Sequence[Counter[int]]) -> float:
+    """The steps of a pass over the loader that has fed the last steps; 0 if unknown.
+
+    Args:
+        batches: `LoadingClock.batches` after each of two or more steps.
+    """
+    # Lengths whose batches came in each of the last steps; a test set's came all at once.
+    steady = [n for n in batches[-1] if n and batches[-1][n] > batches[-2][n]]
+    if len(steady) != 1:
+        return 0.0
+    counts = [each[steady[0]] for each in batches]
+    return steady[0] / max(statistics.median(b - a for a, b in pairwise(counts)), 1)
+
+
+def least_steps(loops: Sequence[Loop]) -> int:
+    """The least length that the schedulers allow before the first step, when they may count steps
+    or epochs; 0 if they don't say."""
+    lengths = (schedule_length(scheduler, probe=True) for scheduler, _ in schedulers_of(loops))
+    length = max(lengths, default=0)
+    if length and alive("accelerate.scheduler", "AcceleratedScheduler", loops[0].optimizer):
+        return length // loops[0].comm.size  # Accelerate steps it once for each rank
+    return length
+
+
+def scheduled_steps(loop: Loop | LengthWatch, epoch: float = 0.0, *, probe: bool = False) -> int:
     """The training's length as the loop's schedulers know it; 0 if they don't.
 
     Args:

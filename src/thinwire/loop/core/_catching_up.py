@@ -84,9 +84,8 @@ class _Member:
     @property
     def may_step(self) -> bool:
         """Whether an empty step can be taken now."""
-        return (
-            self.loop.state not in (State.EXCHANGED, State.IN_METHOD) and not self.loop.method.paced
-        )
+        is_busy = self.loop.state in (State.EXCHANGED, State.IN_METHOD)
+        return not (is_busy or self.loop.method.paced or self.loop.body.overlap)
 
     @property
     def skipped(self) -> float:

@@ -128,6 +128,16 @@ class Choosing(Protocol):
         """This rank's loop has ended."""
 
 
+class Fitting(Protocol):
+    """Settles a method that was named without settings. All ranks call alike; calls may block."""
+
+    def fit(self, loop: Loop) -> None:
+        """This loop is about to train, so take the settings that suit it, if it has none yet."""
+
+    def adopt(self, saved: str) -> None:
+        """A checkpoint is about to be loaded, so take the settings in its method's `repr`."""
+
+
 class Loop:
     """Runs one method for one optimizer of a model. The states are drawn at the top of the file.
 
@@ -147,6 +157,8 @@ class Loop:
         decisions: what the ranks settle together before a step, such as skipping it.
         join: tells a rank whose loop has ended of the others' steps; None where none waits.
         chooser: switches the method under `method="auto"`; otherwise None.
+        fitting: settles the method of a bare name; otherwise None.
+        is_settled: whether the method has its settings, and may begin its first step.
         cautions: warns of settings that harm the training.
         journal: takes the lines of the record and the progress display; None without either.
         servers: the byte meters of the parameter servers that run in this process.
@@ -182,6 +194,8 @@ class Loop:
         self.comm = comm
         self.control = Control(comm)
         self.chooser: Choosing | None = None
+        self.fitting: Fitting | None = None
+        self.is_settled = True
         self.cautions = Cautions(method, comm.rank, comm.size)
         self.journal: Journal | None = None
         self.servers: list[Meter] = []
@@ -258,12 +272,10 @@ class Loop:
             self.decisions.round_alike = rounds_alike(roundings, warn)
         note_origin(self.model, {})
         if self.comm.rank == 0:
-            for index in range(self.method.servers(self.comm.size)):
-                body = ServedBody(self.flat, self._plan, self.optimizer)
-                self.body.served.append(body)
-                served = self.comm.serve(partial(body.serve, self.method), index)
-                if not isinstance(served, RemoteTask):
-                    self.servers.append(served.comm.meter)
+            for _ in range(self.method.servers(self.comm.size)):
+                self.body.served.append(ServedBody(self.flat, self._plan, self.optimizer))
+        if self.is_settled:
+            self._start_servers()
         if self.comm.size > 1 and self.method.traits.synchronous and not self.method.paced:
             self.join = start_join(self.comm, lambda: settings_of(self.optimizer))
         if self.method.weighs_by_data:
@@ -271,10 +283,55 @@ class Loop:
         self.runner.advance()
         self._attach()
         self._counts.begin()
-        if not isinstance(self.method, Auto):
-            self.cautions.begin(self.model)
-            self.cautions.unknown_links()
-            self.cautions.optimizers([self.optimizer])
+        if self.is_settled and not isinstance(self.method, Auto):
+            self._check_settings()
+
+    def _start_servers(self) -> None:
+        for index, body in enumerate(self.body.served):
+            served = self.comm.serve(partial(body.serve, self.method), index)
+            if not isinstance(served, RemoteTask):
+                self.servers.append(served.comm.meter)
+
+    def _check_settings(self) -> None:
+        self.cautions.optimizers([self.optimizer])
+        self.cautions.begin(self.model)
+        self.cautions.unknown_links()
+
+    def settle(self, method: Method, rules: GradientRules) -> None:
+        """Begin anew with other settings of the same method, before the first step. All ranks
+        call."""
+        self.runner.kill()
+        vars(self.worker.state).clear()
+        if method.traits.kind != self.method.traits.kind:
+            self._change_overlap(method, rules)
+        self.switch(method, rules)
+        self._counts.method = method
+        if not self.is_settled:
+            self.is_settled = True
+            self._start_servers()
+            self._check_settings()
+
+    def _change_overlap(self, method: Method, rules: GradientRules) -> None:
+        """Only one form of LAGS sends during the backward pass."""
+        if self._overlap is not None:
+            self._overlap.unwatch()
+            self._overlap = None
+        else:
+            self._overlap = Overlap(
+                self.model, self.flat, self.comm, rules.accumulate, method.exact
+            )
+            self._overlap.watch(self._on_ready)
+            self.stops.append(self._overlap.unwatch)
+        self.body.overlap = self._overlap
+        if self._cost is not None:
+            self._cost.overlap = self._overlap
+
+    def say(self, text: str) -> None:
+        """Print a line on each host, and record it. All ranks call."""
+        if self.comm.rank == 0 and not isinstance(self.comm, RemoteComm):
+            tell(text)  # the virtual cluster prints the record's notes itself
+        if self.journal is not None:
+            self.journal.note(text)
 
     def _share_data_sizes(self) -> None:
         """Give the method every rank's number of samples, if all ranks know theirs. Blocks."""
@@ -290,6 +347,8 @@ class Loop:
         """Learn the training's length, whether it can go by speed, and when it needs one model on
         all ranks (see `Choosing`)."""
         self.length = int(steps) if 0 < steps < float("inf") else 0
+        if self.fitting is not None:
+            self.fitting.fit(self)
         self.cautions.length(steps)
         if self.chooser is not None and pacing_hint is not None:
             self.chooser.pacing_hint, self.chooser.shown_every = pacing_hint, shown_every
@@ -304,14 +363,16 @@ class Loop:
         return None if self.chooser is None else self.chooser.state_dict()
 
     def adopt(self, saved: str, size: int, steps: int, state: Mapping[str, Any] | None) -> None:
-        """Let `auto` take the method of a checkpoint; see `Choosing`."""
+        """Let `auto` or a bare name take the method of a checkpoint; see `Choosing`."""
+        if self.fitting is not None:
+            self.fitting.adopt(saved)
         if self.chooser is not None:
             self.chooser.adopt(saved, size, steps, state)
 
     def switch(self, method: Method, rules: GradientRules) -> None:
         """Continue by another synchronous method that works at the step. All ranks call."""
         self.method, self._rules, self.stride = method, rules, None if method.paced else 1
-        self.cautions = Cautions(method, self.comm.rank, self.comm.size, guessed=not self.length)
+        self.cautions.follow(method, guessed=self.chooser is not None and not self.length)
         self.body.after_exchange = self._in_lockstep if method.traits.lockstep else []
         self.decisions.follow(method)
         self.runner.switch(method)
@@ -376,7 +437,8 @@ class Loop:
         if self.state is State.BETWEEN_STEPS:
             if self._changes.unfrozen:  # now, before the method sends anything for this step
                 self.follow_changes()
-            self.runner.advance(Request.FORWARD)
+            if self.is_settled:
+                self.runner.advance(Request.FORWARD)
 
     def _add_loss(self, loss: torch.Tensor) -> None:
         """Under accumulation each pass has its share of the step's loss, so their sum is that."""
@@ -570,7 +632,12 @@ class Loop:
     def weigh(self, amount: float) -> None:
         """See `thinwire.loop.weigh`."""
         traits = self.method.traits
-        if not traits.synchronous or traits.evaluate_at == "call" or self._overlap is not None:
+        # A sparse method on updates also adds up each step, so its class's traits decide.
+        if (
+            not traits.synchronous
+            or type(self.method).traits.evaluate_at == "call"
+            or self._overlap is not None
+        ):
             raise InputError(
                 f"weigh() can't be used with {type(self.method).__name__}, which does not add up "
                 "the gradients of a step after its backward pass"
@@ -648,7 +715,7 @@ class Loop:
             self.cautions.length(self.steps)
             self.after_last_step(self)
             if self.journal is not None:
-                self.journal.end()
+                self.journal.end(self.cautions.given)
         except BaseException as error:
             self.close(error)
             raise
@@ -667,6 +734,8 @@ class Loop:
         if self.chooser is not None:
             self.chooser.leave()
         self.decisions.leave()
+        if self.fitting is not None:
+            self.fitting.fit(self)
         self._first_batches.end()
         if self.join is not None:
             self._take_empty_steps(self.join)

@@ -40,6 +40,18 @@ class Unsuited(InputError):
         self.reason = reason
 
 
+class SavedOnBuckets(Unsuited):
+    """A bare name has begun as a loop, and its checkpoint is of the form on DDP's buckets.
+
+    Attributes:
+        method: the checkpoint's method.
+    """
+
+    def __init__(self, method: Method):
+        super().__init__(f"the checkpoint was saved with {method}, on DDP's buckets")
+        self.method = method
+
+
 def check(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     """Reject what is no plain model with a plain optimizer.
 

@@ -12,7 +12,6 @@ where the script can evaluate and save their mean.
 from __future__ import annotations
 
 import copy
-import warnings
 import zlib
 from array import array
 from collections.abc import Generator, Iterator, Sequence
@@ -30,7 +29,6 @@ from thinwire.loop.dealing._peers import Peers
 from thinwire.loop.dealing._schedule import Schedule
 from thinwire.loop.pacing import Pacer
 from thinwire.methods import Method
-from thinwire.methods.harm import SettingsWarning
 from thinwire.tasks.fingerprint import data_difference, data_fingerprint
 
 _WATCHED = 3
@@ -97,12 +95,11 @@ class Training:
         """An obstacle has shown after the ranks' own counts of steps have drifted apart."""
         first = self.loops[0]
         if not (self.even or first.comm.rank):
-            text = (
-                f"{type(first.method).__name__} has given faster ranks more batches, but by step "
+            first.cautions.warn(
+                "has given faster ranks more batches, but by step "
                 f"{first.steps} {reason}. All ranks get equally many from now on. A synchronous "
                 "method, such as --method auto, suits this script better"
             )
-            warnings.warn_explicit(text, SettingsWarning, "thinwire", 0)
         self.even = True
 
     def _finish(self) -> None:

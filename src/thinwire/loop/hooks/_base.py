@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import warnings
 from abc import ABC, abstractmethod
@@ -52,6 +53,7 @@ class AbstractHook(ABC):
         loops: the loops that run the method, one per optimizer; none if it works on buckets.
         model: the module inside the wrappers.
         length: steps of the whole training, where the method works on buckets; 0 if unknown.
+        bare_name: the method's name, if it has no settings and gets those that suit the training.
         comm: this rank's endpoint; its `meter` counts what is sent.
         before_training: called before each training forward pass of a script's own loop.
         undo: takes what is to be undone when the hook closes.
@@ -68,7 +70,7 @@ class AbstractHook(ABC):
     ):
         self._method, self._ddp, self._options = method, ddp, dict(options or {})
         self.loops: list[Loop] = []
-        self._cautions: Cautions | None = None
+        self.bare_name = ""
         self.model, self.length = model, 0
         self.before_training: Callable[[], None] = lambda: None
         self.undo = contextlib.ExitStack()
@@ -80,10 +82,13 @@ class AbstractHook(ABC):
         """The method at work; under `auto` it can change during the training."""
         return self.loops[0].method if self.loops else self._method
 
-    def check_optimizers(self, optimizers: Sequence[Any]) -> None:
+    @functools.cached_property
+    def cautions(self) -> Cautions:
+        """Warns of a method on buckets. A loop has its own."""
+        return Cautions(self.method, self.comm.rank, self.comm.size)
+
+    def check_optimizers(self, optimizers: Sequence[Any]) -> None:  # noqa: B027
         """Warn where a method on buckets doesn't suit them. A loop checks its own optimizer."""
-        if not self.loops:
-            Cautions(self.method, self.comm.rank, self.comm.size).optimizers(optimizers)
 
     def expect(
         self, steps: float, pacing_hint: str | None = None, shown_every: Sequence[int] = ()
@@ -93,8 +98,7 @@ class AbstractHook(ABC):
             self.loops[0].expect(steps, pacing_hint, shown_every)
         else:
             self.length = int(steps) if 0 < steps < math.inf else 0
-            self._cautions = self._cautions or Cautions(self.method, self.comm.rank, self.comm.size)
-            self._cautions.length(steps)
+            self.cautions.length(steps)
 
     @property
     def closed(self) -> bool:
@@ -135,6 +139,10 @@ class AbstractHook(ABC):
         """This rank's state; with `copy`, safe from what closing changes."""
 
     @abstractmethod
+    def _adopt(self, saved: str, size: int, steps: int, state: Mapping[str, Any] | None) -> None:
+        """See `Loop.adopt`."""
+
+    @abstractmethod
     def _restore(self, own: Any, first: Any, steps: int) -> None:
         """Resume from this rank's state, else from what another's has for all, else anew."""
 
@@ -168,16 +176,17 @@ class AbstractHook(ABC):
 
         Raises:
             InputError: a later version wrote the state.
+            SavedOnBuckets: another hook must resume it.
         """
         if not self.stateful:
             return
         rank, control = self.comm.rank, Control(self.comm)
         first = parts[min(parts)] if parts else None
-        if self.loops and self.loops[0].chooser is not None:
+        if self.bare_name or (self.loops and self.loops[0].chooser is not None):
             saved = first and [first["method"], first["size"], first["state"][0]["steps"]]
             saved = first and saved and [*saved, first.get("auto")]
             if all(choices := control.share(saved, "saved method")):
-                self.loops[0].adopt(*choices[0])
+                self._adopt(*choices[0])
         whole = rank in parts and parts[rank]["size"] == self.comm.size
         reports = control.share([next(self._objections(first), ""), whole], "resume")
         problem = next((text for text, _ in reports if text), "")
@@ -230,8 +239,6 @@ class AbstractHook(ABC):
                 open_hooks.remove(self)
             with self.undo:
                 self._end(error)
-            if error is None and not self.loops and "comm" in vars(self):
-                self.expect(self.comm.step)
 
     def __enter__(self) -> Self:
         return self

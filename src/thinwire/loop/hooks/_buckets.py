@@ -14,6 +14,7 @@ import contextlib
 import math
 import weakref
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import chain
 from typing import Any, TypeAlias
@@ -24,6 +25,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from thinwire import collectives
 from thinwire._base.fibers import inside_backward
+from thinwire._base.observing import tell
 from thinwire._base.torch_internals import DDP_HOOKS, queue_callback
 from thinwire.collectives import Sparse, all_gather_sparse
 from thinwire.compress import accumulate_and_select, add_sets
@@ -33,6 +35,8 @@ from thinwire.compress.rounding import sum_in_16_bits
 from thinwire.compress.warmup import num_warmed
 from thinwire.errors import InputError, NonFiniteError, ThinwireError
 from thinwire.loop import public
+from thinwire.loop.auto._bare import facts_of
+from thinwire.loop.auto._length import LengthWatch
 from thinwire.loop.core._control import Control, LoopComm, connect_ranks, disconnect
 from thinwire.loop.core._losses import scalers
 from thinwire.loop.core._model_hooks import add_forward_pre_hook
@@ -44,6 +48,8 @@ from thinwire.loop.record._journal import Journal, Training, Values, asked
 from thinwire.loop.record._start import start_journal
 from thinwire.loop.shared._equalize import compare_models, send_missing
 from thinwire.methods import SSGD, GTopK, Method, TopK
+from thinwire.methods._fitting import resumed_line
+from thinwire.methods.table import method_from_repr
 from thinwire.wire.base import Comm, Task
 from thinwire.wire.sockets import SocketComm
 from thinwire.wire.staging import HostCopy, on_accelerator
@@ -392,6 +398,24 @@ class DDPHook(AbstractHook):
         memory = {name: kept[id(p)] for name, p in self.model.named_parameters() if id(p) in kept}
         return [{"steps": self._step, "own": memory}]
 
+    def check_optimizers(self, optimizers: Sequence[Any]) -> None:
+        """See `AbstractHook`."""
+        if optimizers and self.stateful:
+            facts = facts_of(self.model, optimizers, self.comm.size)
+            self.cautions.facts = replace(facts, on_buckets=bool(self.bare_name))
+            self.cautions.optimizers(optimizers)
+            watch = LengthWatch(optimizers[0], self.comm, self.cautions.length)
+            self.undo.callback(watch.stop)
+            self.undo.callback(optimizers[0].register_step_post_hook(watch.after_step).remove)
+
+    def _adopt(self, saved: str, size: int, steps: int, state: Mapping[str, Any] | None) -> None:
+        method = method_from_repr(saved, [type(self.method)])
+        if method is not None and method != self.method and by_buckets(method):
+            self._method = method
+            self.cautions.follow(method)
+            if self.comm.rank == 0:
+                tell(resumed_line(method))
+
     def _restore(self, own: Any, first: Any, steps: int) -> None:
         self._settle_step()
         self._step, self._memories = first[0]["steps"] if first else steps, _ErrorMemories()
@@ -401,8 +425,10 @@ class DDPHook(AbstractHook):
 
     def _end(self, error: BaseException | None) -> None:
         try:
+            if error is None:
+                self.expect(self.comm.step)
             if self.journal is not None:
-                self.journal.end() if error is None else self.journal.fail(error)
+                self.journal.end(self.cautions.given) if error is None else self.journal.fail(error)
         except BaseException as late:
             disconnect(self.comm, late)
             raise

@@ -27,6 +27,7 @@ from thinwire.checkpoints._files import read_file, write_file
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.loop.core._control import Control
 from thinwire.loop.core._model_hooks import add_forward_pre_hook, members
+from thinwire.loop.core._refuse import SavedOnBuckets
 from thinwire.loop.hooks._base import AbstractHook, Part
 from thinwire.loop.hooks._checkpoint_files import complete_file, complete_folder, part_name
 from thinwire.loop.hooks._group import share
@@ -241,7 +242,11 @@ class ScriptCheckpoints:
         lacks = not (self._trained or self._by_thinwire) and self._optimizer.state
         self._loaded, self._trained = None, True
         if parts is not None:
-            self._hook.resume(parts)
+            try:
+                self._hook.resume(parts)
+            except SavedOnBuckets:
+                self._optimizer.param_groups[0][self._key] = parts  # for the next hook
+                raise
         elif lacks and self._hook.comm.rank == 0:
             advice = ". If this run resumes, load its checkpoint after tw.ddp_hook()"
             tell(

@@ -1,7 +1,8 @@
 """What a script under DDP may do that no method can follow, and what happens then.
 
 Every such check raises `Unsuited`. `fall_back` is the one place that handles it: `auto` keeps
-DDP's exact gradients and says why, and a method that the user has named is refused.
+DDP's exact gradients and says why, a bare `topk` or `gtopk` takes its form on DDP's buckets, and
+any other method is refused.
 """
 
 from __future__ import annotations
@@ -20,13 +21,15 @@ from thinwire._base.torch_internals import DDP_IGNORED, inside_join
 from thinwire.errors import InputError
 from thinwire.loop.core._control import Control
 from thinwire.loop.core._optimizer import optimized
-from thinwire.loop.core._refuse import Unsuited, check
+from thinwire.loop.core._refuse import SavedOnBuckets, Unsuited, check
 from thinwire.loop.hooks._base import AbstractHook, hook_of
 from thinwire.loop.hooks._buckets import bucket_hook, has_other_hook
+from thinwire.loop.hooks._muted import LoopHook
 from thinwire.loop.hooks._wrappers import group_of, ranks_of
 from thinwire.loop.public import rank, size
 from thinwire.loop.shared._equalize import equalize, named_weights
 from thinwire.methods import SSGD, Auto, Method
+from thinwire.methods._fitting import Facts, fitted, fitted_line, resumed_line
 
 COMMUNICATES = "the optimizer exchanges its updates by torch.distributed itself"
 NO_OPTIMIZER = "no optimizer of torch.optim holds the model's parameters"
@@ -105,28 +108,29 @@ def accept_fallback(problem: Unsuited, method: Method, speaks: bool) -> None:
 
 def fall_back(
     problem: Unsuited,
-    method: Method,
+    hook: LoopHook,
     models: Mapping[nn.Module, DistributedDataParallel | None],
     compare: bool,
-    options: Mapping[str, Any],
 ) -> list[AbstractHook]:
     """Return a hook for each model with which it trains as under DDP. All ranks call. Blocks.
 
     Args:
         problem: why no method suits.
-        method: the method that was asked for.
+        hook: the hook that can't go on, which has been closed.
         models: each module with its wrapper, which is None in a world of one.
         compare: whether DDP may have left the ranks with different weights.
-        options: the arguments of `ddp_hook`.
 
     Raises:
-        InputError: the method isn't `auto`.
+        InputError: the method has no form that suits.
     """
+    method, options = hook.asked, hook.options
+    network = {key: options[key] for key in ("deadline", "interface") if key in options}
+    if hook.may_use_buckets:
+        return _use_buckets(problem, hook, models, compare, network)
     first = next(iter(models.values()))
     if first is not None:  # a single process trains as without thinwire, whatever the method
         with ranks_of(first):
             accept_fallback(problem, method, speaks=rank() == 0)
-    network = {key: options[key] for key in ("deadline", "interface") if key in options}
     hooks = []
     for model, ddp in models.items():
         whole_world = ddp is not None and spans_run(ddp)
@@ -137,4 +141,33 @@ def fall_back(
             ignored = getattr(model, DDP_IGNORED, ())
             weights = {name: x for name, x in named_weights(model) if name not in ignored}
             equalize(Control(hooks[-1].comm), weights)
+    return hooks
+
+
+def _use_buckets(
+    problem: Unsuited,
+    hook: LoopHook,
+    models: Mapping[nn.Module, DistributedDataParallel | None],
+    compare: bool,
+    network: Mapping[str, Any],
+) -> list[AbstractHook]:
+    """`fall_back` for a bare name."""
+    with ranks_of(next(iter(models.values()))):
+        facts = Facts(ranks=size(), on_buckets=True)
+    if isinstance(problem, SavedOnBuckets):
+        method = problem.method
+        line = resumed_line(method)
+    else:
+        method = fitted(type(hook.asked), facts)
+        line = f"{fitted_line(method, facts)}. It can't select from updates: {problem.reason}"
+    hooks = []
+    for model, ddp in models.items():
+        if (successor := hook_of(model)) is None:
+            successor = bucket_hook(method, model, ddp, compare, network)
+            successor.bare_name = "" if isinstance(problem, SavedOnBuckets) else hook.bare_name
+            if successor.journal is not None:
+                successor.journal.note(line)
+        hooks.append(successor)
+    if hooks[0].comm.rank == 0 and not hooks[0].comm.simulated:
+        tell(line)
     return hooks

@@ -14,7 +14,10 @@ from torch.optim import Optimizer
 from thinwire._base.torch_internals import tree_map_only
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._model_hooks import as_one_model
+from thinwire.loop.core._refuse import SavedOnBuckets
+from thinwire.loop.core._steps import GradientRules
 from thinwire.loop.hooks._base import AbstractHook
+from thinwire.loop.hooks._buckets import by_buckets
 from thinwire.loop.hooks._reducer import free_buckets
 from thinwire.loop.hooks._waits import Waits
 from thinwire.loop.hooks._wrappers import mute, ranks_of, refresh_scaled_steps
@@ -23,6 +26,7 @@ from thinwire.loop.record._journal import Values
 from thinwire.loop.shared._files import watch_files
 from thinwire.loop.shared._sharing import Sharing
 from thinwire.methods import Alone, Method
+from thinwire.methods.table import method_from_repr
 
 
 class LoopHook(AbstractHook):
@@ -61,9 +65,19 @@ class LoopHook(AbstractHook):
             self._options.pop("accumulate", None)
 
     @property
+    def method(self) -> Method:
+        """See `AbstractHook`."""
+        return super().method if self.successor is None else self.successor.method
+
+    @property
     def asked(self) -> Method:
         """The method that was asked for, which stays `auto` when that has chosen another."""
         return self._method
+
+    @property
+    def may_use_buckets(self) -> bool:
+        """Whether the method is a bare name that also has a form on DDP's buckets."""
+        return bool(self.bare_name) and by_buckets(self.asked)
 
     @property
     def options(self) -> Mapping[str, Any]:
@@ -80,7 +94,8 @@ class LoopHook(AbstractHook):
         self.mute_ddp()
         try:
             with ranks_of(self._ddp):
-                self.loops = begin_loops(self.model, optimizers, method=self.asked, **self._options)
+                method = self.bare_name or self.asked
+                self.loops = begin_loops(self.model, optimizers, method=method, **self._options)
         except BaseException as error:
             self.leave(error)
             raise
@@ -106,6 +121,17 @@ class LoopHook(AbstractHook):
         with self.undo:
             self._end(None)
         self.loops = []
+
+    def hand_over(self) -> None:
+        """Close, because another hook takes the training over. Blocks."""
+        for loop in self.loops:
+            if self.may_use_buckets and not loop.steps:
+                # The form on updates would end with an average, which can round equal weights.
+                loop.is_settled = True
+                loop.settle(self.asked, GradientRules())
+            if loop.journal is not None:
+                loop.journal.is_handed_over = not loop.steps
+        self.leave(None)
 
     def leave(self, error: BaseException | None) -> None:
         """See `AbstractHook`."""
@@ -168,6 +194,13 @@ class LoopHook(AbstractHook):
                     state["optimizer"] = kept(state["optimizer"])
             states.append(state)
         return states
+
+    def _adopt(self, saved: str, size: int, steps: int, state: Mapping[str, Any] | None) -> None:
+        if self.may_use_buckets:
+            method = method_from_repr(saved, [type(self.asked)])
+            if method is not None and by_buckets(method):
+                raise SavedOnBuckets(method)
+        self.loops[0].adopt(saved, size, steps, state)
 
     def _restore(self, own: Any, first: Any, steps: int) -> None:
         if self.sharing is not None:

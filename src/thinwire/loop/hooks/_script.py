@@ -93,6 +93,7 @@ class ScriptOptimizers:
     ):
         self._hook, self._wrapped, self._given, self._compare = hook, wrapped, given, compare
         self._method = hook.method
+        self._can_fall_back = isinstance(self._method, Auto) or hook.may_use_buckets
         self._optimizers: list[Optimizer] = []
         self._changed: list[Optimizer] = []  # since the last forward pass
         self._returns, self._compared = 0, False
@@ -159,13 +160,18 @@ class ScriptOptimizers:
         hook, trained = self._hook, any(loop.steps for loop in self._hook.loops)
         models = {ddp.module: ddp for ddp in wrappers} or {hook.model: None}
         settings = [(loop.optimizer, settings_of(loop.optimizer)) for loop in hook.loops]
-        hook.leave(None if isinstance(self._method, Auto) or not wrappers else problem)
+        if self._can_fall_back or not wrappers:
+            hook.hand_over()
+        else:
+            hook.leave(problem)
         for optimizer, own in settings:  # the method's end gives all ranks the same
             adopt(optimizer, own)
-        successors = fall_back(problem, self._method, models, self._compare, hook.options)
+        successors = fall_back(problem, hook, models, self._compare)
         hook.successor, hook.comm = successors[0], successors[0].comm
-        for successor in successors:
+        for successor, ddp in zip(successors, models.values(), strict=True):
             carry_state(successor, self._wrapped, self._optimizers)
+            if ddp is not None and successor.stateful:
+                call_before_training(ddp, successor.before_training, successor.undo)
         for successor in successors[1:]:
             successors[0].undo.push(successor)
         if trained:
@@ -203,11 +209,14 @@ class ScriptOptimizers:
                 self._compare_settings()
         except Unsuited as problem:
             self._fall_back(problem, hook.wrappers)
+            for ddp in hook.wrappers:  # their own calls come too late for this forward pass
+                if (successor := hook_of(ddp.module)) is not None:
+                    successor.before_training()
 
     def _compare_settings(self) -> None:
         """Ranks whose optimizers differ are refused at their first step, too late to fall back."""
         self._compared = True
-        if isinstance(self._method, Auto) and not self._hook.comm.simulated:
+        if self._can_fall_back and not self._hook.comm.simulated:
             differences = []
             for loop in self._hook.loops:
                 try:

@@ -100,7 +100,7 @@ class ForwardCost:
 
     def __init__(self, comm: RemoteComm, overlap: Overlapping | None):
         self._comm = comm
-        self._overlap = overlap
+        self.overlap = overlap
         self._counts = _Counts()
         self._watches_parts = False
         self._checked: set[int] = set()
@@ -140,8 +140,8 @@ class ForwardCost:
         if _process.calls or not torch.is_grad_enabled() or inside_backward():
             _process.calls.append((self, module, None))
             return
-        if module is self._model and self._overlap is not None and self._overlap.inputs is None:
-            self._overlap.inputs = Inputs.of(args, kwargs)
+        if module is self._model and self.overlap is not None and self.overlap.inputs is None:
+            self.overlap.inputs = Inputs.of(args, kwargs)
         forward = _Pass(self, _key(module, args, kwargs))
         _process.calls.append((self, module, forward))
         if forward.key in self._counts.known:
@@ -186,11 +186,11 @@ class ForwardCost:
     def _reach(self, forward: _Pass) -> None:
         _process.reached[forward] = None
         if self not in _process.deferred:  # asked now, before this pass has completed a gradient
-            _process.deferred[self] = self._overlap is not None and self._overlap.charge(Work())
+            _process.deferred[self] = self.overlap is not None and self.overlap.charge(Work())
 
     def _pay_backward(self, flops: float) -> None:
-        if self._overlap is not None and _process.deferred.get(self):
-            self._overlap.charge(Work(flops=flops))
+        if self.overlap is not None and _process.deferred.get(self):
+            self.overlap.charge(Work(flops=flops))
         else:
             self._comm.announce(Work(flops=flops))
 

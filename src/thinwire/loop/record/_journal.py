@@ -198,7 +198,7 @@ class Reporting(Protocol):
     def count(self, samples: float) -> None: ...
     def stepped(self, step: int) -> None: ...
     def note(self, text: str) -> None: ...
-    def end(self) -> str: ...
+    def end(self, warnings: Sequence[str], is_handed_over: bool) -> str: ...
     def stop(self) -> None: ...
 
 
@@ -216,6 +216,7 @@ class Journal:
 
     Attributes:
         steps: done.
+        is_handed_over: whether another journal records the training, so this one has no summary.
     """
 
     def __init__(self, sink: Sink, size: int, every: int, progress: Reporting | None = None):
@@ -224,6 +225,7 @@ class Journal:
         self._size = size
         self._every = every
         self.steps = 0
+        self.is_handed_over = False
         self._samples = self._counted = 0.0
         self._held: dict[str, Any] | None = None
         self._held_step = 0
@@ -317,10 +319,15 @@ class Journal:
         if held is not None:
             self._sink.step({key: float(value) for key, value in held.items()})
 
-    def end(self) -> None:
-        """The loop has ended well; all ranks call. May block."""
+    def end(self, warnings: Sequence[str] = ()) -> None:
+        """The loop has ended well, and its summary repeats these warnings. All ranks call. May
+        block."""
         self._stop()
-        outcome = "" if self._progress is None else self._progress.end()
+        warnings = [] if self.is_handed_over else [f"Warning: {text}." for text in warnings]
+        for warning in warnings:
+            self._sink.note(warning)
+        progress = self._progress
+        outcome = "" if progress is None else progress.end(warnings, self.is_handed_over)
         self._sink.end(self.steps, round(self._samples), outcome)
 
     def fail(self, error: BaseException) -> None:

@@ -123,7 +123,7 @@ def closing_line(
     gain, fits = alone / seconds, ", if the model fitted there" * is_split
     text = (
         f"{len(hosts)} hosts trained on {speed}: {gain:.2f}× the "
-        f"{_number(samples / alone)} of {fastest.name} alone{fits}."
+        f"throughput of {fastest.name} alone{fits}."
     )
     if same_samples is False:
         own_samples = samples * len(fastest.ranks) / len(ranks)

@@ -185,8 +185,9 @@ class Progress:
         if self._leads_host and not current_launch().quiet:
             tell(text)
 
-    def end(self) -> str:
-        """Return the closing line, and give it to the launcher. All ranks call. Blocks."""
+    def end(self, warnings: Sequence[str] = (), is_handed_over: bool = False) -> str:
+        """Return the closing line, and give it to the launcher with the warnings. All ranks call.
+        Blocks."""
         self.stop()
         own = self._counters[self._comm.rank]
         if self._start is not None:
@@ -195,12 +196,16 @@ class Progress:
         own.final = True
         self._send(own)
         self._receive(wait=True)
+        if is_handed_over:
+            return ""
         is_split = self._training.method == "split"
         same_samples = is_split or current_launch().same_samples()
         line = closing_line(self._by_host(self._counters), is_split, same_samples)
         line = line if self._training.timed else untimed_line(self._counters)
         if self._leads_host:
-            current_launch().on_end(Ending(line, self._folder, self._names[0]))
+            current_launch().on_end(
+                Ending(" ".join([line, *warnings]), self._folder, self._names[0])
+            )
         return line
 
     def stop(self) -> None:

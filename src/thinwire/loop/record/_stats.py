@@ -54,7 +54,7 @@ class Counts:
     """
 
     def __init__(self, method: Method, flat: Flat, comm: Comm):
-        self._method = method
+        self.method = method
         self._flat = flat
         self._comm = comm
         self._before = self._transfer = (0.0,) * 5
@@ -81,7 +81,7 @@ class Counts:
         """Of a loop that has come so far."""
         elapsed, waited, sent, received, messages = self._since(self._before)
         first = int(self._transfer[2])
-        told = predicted_bytes(self._method, self._flat.grad_P.numel(), self._comm, steps)
+        told = predicted_bytes(self.method, self._flat.grad_P.numel(), self._comm, steps)
         # Not by torch's helper for it, which would have them exchanged.
         norms = [torch.linalg.vector_norm(x.float()).cpu() for x in own_grads(self._flat)]
         return Stats(

@@ -1,0 +1,195 @@
+"""The settings that suit a training: a bare name takes them, and a warning advises them.
+
+The papers' settings are for tens of thousands of SGD steps on 16 or 32 workers. Most scripts have
+AdamW, a thousand steps and a few ranks. In such a short training, or one of unknown length, a
+sparse method here sends about a seventh of DDP's bytes, and local steps meet every fourth step.
+Longer trainings exchange less. The numbers were chosen with benchmarks/choosing/fitting.py.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, TypeAlias
+
+from thinwire._base.advice import method_words
+from thinwire.methods.adsp import ADSP
+from thinwire.methods.ashl import ASHL
+from thinwire.methods.base import Method
+from thinwire.methods.diloco import DiLoCo
+from thinwire.methods.gtopk import GTopK
+from thinwire.methods.lags import LAGS
+from thinwire.methods.odsgd import ODSGD
+from thinwire.methods.oktopk import OkTopk
+from thinwire.methods.saps import SAPS
+from thinwire.methods.table import METHODS
+from thinwire.methods.topk import TopK
+
+Settings: TypeAlias = dict[str, Any]
+
+_BYTES = 0.14
+"""The share of DDP's bytes that a sparse method sends in a short training."""
+
+_SHORT = 500
+"""A training is short up to this many steps for each rank beyond the first."""
+
+_LONGEST_ROUND = 20
+"""Longer rounds haven't been measured with LoRA, whose two factors are averaged separately."""
+
+_HIGHEST_RATE = 0.3
+"""`lr_scale` raises `Facts.rate` no further. Trainings near it are at their best rate already."""
+
+_MOMENTUM_RATE = 0.2
+"""Above this `Facts.rate`, outer momentum raises the loss."""
+
+ALL_LINKS_FAST = 4
+"""Up to this many ranks, SAPS counts every link as fast, and needn't know the rates."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Facts:
+    """What the rules know of a training.
+
+    Args:
+        ranks: the number of ranks.
+        steps: the steps of the whole training; 0 if they are unknown.
+        optimizer: the name of a script's optimizer; "" if it is unknown.
+        rate: Adam's highest learning rate over the size of a typical weight; 0 for any other
+            optimizer.
+        on_buckets: whether the script allows only a method on DDP's buckets.
+    """
+
+    ranks: int
+    steps: int = 0
+    optimizer: str = ""
+    rate: float = 0.0
+    on_buckets: bool = False
+
+    @property
+    def saving(self) -> float:
+        """How many times less it may exchange than a short training."""
+        return max(1.0, math.sqrt(self.steps / (_SHORT * max(self.ranks - 1, 1))))
+
+
+def _lr_scale(facts: Facts, outer_gain: float = 1.0) -> Settings:
+    """Adam divides a step by the gradient's size, and one rank's gradient has √P times the noise of
+    the mean. So its local steps are that much shorter than DDP's. SGD's are not."""
+    if not facts.rate:
+        return {}
+    scale = round(min(math.sqrt(facts.ranks), _HIGHEST_RATE / facts.rate, 3) / outer_gain, 1)
+    return {"lr_scale": scale} if scale > 1 else {}
+
+
+def _density(facts: Facts, cost: float) -> Settings:
+    """For a method that sends `cost` times DDP's bytes at density 1. The papers' is the least."""
+    return {"density": max(0.01, float(f"{_BYTES / cost / facts.saving:.2g}"))}
+
+
+def _sparse(facts: Facts, cost: float) -> Settings:
+    """Selecting from updates ends lower under SGD with momentum too, and far lower under Adam."""
+    source = {} if facts.on_buckets else {"select": "updates", **_lr_scale(facts)}
+    return _density(facts, cost) | source
+
+
+def _topk(facts: Facts) -> Settings:
+    return _sparse(facts, cost=facts.ranks)
+
+
+def _gtopk(facts: Facts) -> Settings:
+    # Between two ranks the tree has no inner cut that could lose anything.
+    return _sparse(facts, cost=2) | ({"losses": "kept"} if facts.ranks > 2 else {})
+
+
+def _oktopk(facts: Facts) -> Settings:
+    return _sparse(facts, cost=1.8)
+
+
+def _lags(facts: Facts) -> Settings:
+    return _sparse(facts, cost=1.15 * facts.ranks)  # small tensors travel whole
+
+
+def _saps(facts: Facts) -> Settings:
+    links = {"measure": 20} if facts.ranks > ALL_LINKS_FAST else {}
+    return _density(facts, cost=facts.ranks / (2 * facts.ranks - 2)) | links | _lr_scale(facts)
+
+
+def _odsgd(facts: Facts) -> Settings:
+    """One server's link would carry all ranks' gradients."""
+    return {"shards": 0}
+
+
+def _adsp(facts: Facts) -> Settings:
+    """Its own search finds how often to commit, and a long training lets it start lower."""
+    return {"commits": max(2, round(4 / facts.saving))} | _lr_scale(facts)
+
+
+def _ashl(facts: Facts) -> Settings:
+    return {"coarse": min(round(4 * facts.saving), ASHL.coarse)} | _lr_scale(facts)
+
+
+def _diloco(facts: Facts) -> Settings:
+    every = min(round(4 * facts.saving), _LONGEST_ROUND)
+    outer = outer_settings(facts.steps / every or math.inf, facts.rate)
+    bits = {"up": "int8"} | ({"down": "int8"} if facts.ranks > 2 else {})
+    gain = outer["outer_lr"] / (1 - outer["outer_momentum"])
+    return {"every": every} | outer | bits | _lr_scale(facts, gain)
+
+
+def outer_settings(rounds: float, rate: float = 0.0) -> Settings:
+    """An outer optimizer that doesn't overshoot in so many rounds, at this `Facts.rate`."""
+    if rounds < 10 or rate > _MOMENTUM_RATE:
+        return {"outer_lr": 1.0, "outer_momentum": 0.0}
+    return {"outer_lr": 0.85, "outer_momentum": 0.3}
+
+
+RULES: dict[type[Method], Callable[[Facts], Settings]] = {
+    TopK: _topk,
+    GTopK: _gtopk,
+    OkTopk: _oktopk,
+    LAGS: _lags,
+    SAPS: _saps,
+    ODSGD: _odsgd,
+    ADSP: _adsp,
+    ASHL: _ashl,
+    DiLoCo: _diloco,
+}
+"""For two ranks or more. Each gives at least one setting, or its line would be a bare name."""
+
+
+def fitted(kind: type[Method], facts: Facts) -> Method:
+    """The method with the settings of its rule. A single rank keeps the published ones."""
+    return kind(**RULES[kind](facts)) if facts.ranks > 1 else kind()
+
+
+def steps_needed(kind: type[Method], facts: Facts) -> int:
+    """The length below which even the rule's settings may end 5 % above DDP's loss."""
+    # Some methods spread a rank's progress by way of one peer or a server, which takes longer.
+    per_rank = {ODSGD: 0, SAPS: 200, ADSP: 200, ASHL: 200}.get(kind, 40)
+    if facts.on_buckets:
+        per_rank = _SHORT
+    elif 0 < facts.rate * math.sqrt(facts.ranks) <= _HIGHEST_RATE:  # `lr_scale` makes up for most
+        per_rank = min(per_rank, 20)
+    return per_rank * (facts.ranks - 1)
+
+
+def name_of(kind: type[Method]) -> str:
+    """A built-in method's name on the command line."""
+    return next(name for name, each in METHODS.items() if each is kind)
+
+
+def fitted_line(method: Method, facts: Facts) -> str:
+    """Tells the user what a bare name has become."""
+    kind = type(method)
+    name, settings = name_of(kind), RULES[kind](facts)
+    length = f"a schedule of {facts.steps}" if facts.steps else "an unknown length"
+    training = ", ".join(filter(None, [facts.optimizer, f"{facts.ranks} ranks and {length}"]))
+    key = next(iter(settings))
+    published = method_words(name, **{key: getattr(kind, key)})
+    words = method_words(name, **settings)
+    return f"for {training}, {name} runs as {words} (the paper's form is {published})"
+
+
+def resumed_line(method: Method) -> str:
+    """Tells the user that a bare name keeps the settings of a checkpoint."""
+    return f"{name_of(type(method))} resumes with the checkpoint's settings, {method}"
