@@ -64,6 +64,7 @@ def test_whole_calls_are_no_slower_than_with_the_best_joiner_alone(
 @pytest.mark.distributed
 @pytest.mark.parametrize("host", ["bob", "carol"])
 @pytest.mark.parametrize("window", [1, 4])
+@pytest.mark.survives("OutOfMemoryError")
 def test_a_joiner_without_memory_for_a_call_leaves_the_calls_to_the_others(share, window, host):
     result = share(small(host, 0), f"loop(120, 1, {window})", slowness=dict(bob=1, carol=1))
     assert result.part(host) == 0
@@ -74,6 +75,7 @@ def test_a_joiner_without_memory_for_a_call_leaves_the_calls_to_the_others(share
 
 @pytest.mark.slow
 @pytest.mark.distributed
+@pytest.mark.survives("OutOfMemoryError")
 def test_whole_calls_begin_when_a_larger_joiner_follows_a_small_one(share):
     script = """
         def before(call):
@@ -102,6 +104,7 @@ def test_a_trainers_short_last_steps_hold_up_no_other_step(share):
 
 @pytest.mark.slow
 @pytest.mark.distributed
+@pytest.mark.survives("OutOfMemoryError")
 def test_a_small_joiner_leaves_a_trainers_whole_micro_batches_to_the_others(share):
     """A hook on a gradient must see each micro-batch's by itself, so none may be cut."""
     script = "(net := Net()).lora[0].bias.register_hook(lambda x: x / 2); trainer(30, 6, 4, net)"
