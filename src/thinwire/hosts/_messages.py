@@ -53,6 +53,8 @@ class Package(msgspec.Struct, frozen=True):
         required: whether the program can't start without it.
         from_source: whether it was installed from a folder or an address. A package of that name in
             an index may be somebody else's.
+        oldest_python: This version installs on that Python and all later ones. None if it may not,
+            as with compiled code.
     """
 
     name: _Line
@@ -60,6 +62,7 @@ class Package(msgspec.Struct, frozen=True):
     module: _Line
     required: bool
     from_source: bool = False
+    oldest_python: tuple[int, int] | None = None
 
 
 class _Message(msgspec.Struct, tag=True, kw_only=True, frozen=True):
@@ -93,6 +96,7 @@ class Offer(_Message, kw_only=True, frozen=True):
         project: a name for the joiner's folder, which is the same at each run of this project.
         command: the program and its arguments, with paths inside that folder.
         options: the options of `thinwire run` that all ranks get.
+        python: The first host's major and minor version of Python.
         withheld: The files that the program seems to need, and that aren't sent for a secret.
         folders: The folders that must exist, although no file in them is sent.
         import_folders: Those that belong on Python's path.
@@ -106,6 +110,7 @@ class Offer(_Message, kw_only=True, frozen=True):
     options: list[str]
     files: list[File]
     packages: list[Package]
+    python: tuple[int, int] | None = None
     withheld: list[_Line] = []
     folders: list[_Line] = []
     import_folders: list[_Line] = []

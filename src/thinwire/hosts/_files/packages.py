@@ -48,11 +48,20 @@ def packages_of(modules: Mapping[str, bool]) -> list[Package]:
             continue
         name = module if _version(module) else next(iter(_owners().get(module, ())), module)
         if version := _version(name):
-            packages[name] = Package(name, version, module, required, _is_from_source(name))
+            packages[name] = Package(
+                name, version, module, required, _is_from_source(name), _oldest_python(name)
+            )
     return sorted(filter(_is_plain, packages.values()), key=lambda package: package.name.lower())
 
 
-def compare_packages(packages: Sequence[Package], first: str, own: str, *, strict: bool) -> str:
+def compare_packages(
+    packages: Sequence[Package],
+    first: str,
+    own: str,
+    *,
+    strict: bool,
+    python: tuple[int, int] | None = None,
+) -> str:
     """Name what is missing or unlike here, with the command that mends it. Imports nothing.
 
     Args:
@@ -60,6 +69,8 @@ def compare_packages(packages: Sequence[Package], first: str, own: str, *, stric
         first: the first host's name.
         own: this host's name.
         strict: whether a missing package that the program requires is an error.
+        python: The first host's version of Python. Under another, the command leaves out the
+            versions that may not exist for this one.
 
     Returns:
         A warning, or nothing.
@@ -70,6 +81,9 @@ def compare_packages(packages: Sequence[Package], first: str, own: str, *, stric
     if strange := [package for package in packages if not _is_plain(package)]:
         raise InputError(f"{first} names a package that can't be one: {strange[0]!r}")
     differences, pins, sources, fatal = [], [], [], False
+    own_python = sys.version_info[:2]
+    other_python = python if python != own_python else None
+    unmatched = []
     for package in packages:
         version = _version(package.name)
         if not version and not _is_importable(package.module):
@@ -83,6 +97,9 @@ def compare_packages(packages: Sequence[Package], first: str, own: str, *, stric
             pins += [] if version else [package.name.lower()]
         elif package.from_source:
             sources.append(f"install {package.name} from the same source as on {first}")
+        elif other_python and not (package.oldest_python and package.oldest_python <= own_python):
+            pins += [] if version else [package.name]
+            unmatched.append(f"{package.name} {package.version}")
         else:
             pins.append(f"{package.name}=={package.version}")
     if not differences:
@@ -90,17 +107,35 @@ def compare_packages(packages: Sequence[Package], first: str, own: str, *, stric
     commands = [install_command(*pins)] if pins else []
     steps = "".join(f"\n  {step}" for step in (*commands, *sources))
     text = f"{own}'s packages differ from {first}'s: {'; '.join(differences)}."
+    if other_python:
+        theirs, ours = (f"Python {major}.{minor}" for major, minor in (other_python, own_python))
+        text += f" {first} has {theirs}, and {own} has {ours}."
+        if unmatched:
+            text += f" To get {', '.join(unmatched)}, use {theirs} on {own} too."
     if fatal:
         raise InputError(f"{text} Run this on {own}, and join again:{steps}")
+    if unmatched and not steps:
+        return f"{text} The run starts all the same."
     if not steps:
         return f"{text} The run starts all the same: each host keeps the torch that suits its GPU."
-    return f"{text} The run starts all the same. To match them, run this on {own}:{steps}"
+    aim = "For the rest" if unmatched else "To match them"
+    return f"{text} The run starts all the same. {aim}, run this on {own}:{steps}"
 
 
 def _is_from_source(name: str) -> bool:
     distribution = metadata.distribution(name)
     by_conda = (distribution.read_text("INSTALLER") or "").strip() == "conda"
     return not by_conda and distribution.read_text("direct_url.json") is not None
+
+
+def _oldest_python(name: str) -> tuple[int, int] | None:
+    """None unless its wheel suits any Python, and it names a floor and nothing else."""
+    distribution = metadata.distribution(name)
+    if "Tag: py3-none-" not in (distribution.read_text("WHEEL") or ""):
+        return None
+    (required, *_) = distribution.metadata.get_all("Requires-Python") or [">=3.0"]
+    floor = re.fullmatch(r">= *(\d+)\.(\d+)(\.\d+)?", required)
+    return (int(floor[1]), int(floor[2])) if floor else None
 
 
 def _version(name: str) -> str:

@@ -128,7 +128,9 @@ class Receiver:
         earlier = set(self.offer.files if self.offer else ())
         name = self.hello.name
         first = channel.peer = host_name(offer.host)
-        warning = compare_packages(offer.packages, first, name, strict=not self._script)
+        warning = compare_packages(
+            offer.packages, first, name, strict=not self._script, python=offer.python
+        )
         if warning == self._warning:
             warning = ""
         elif warning:

@@ -6,6 +6,7 @@ import hashlib
 import os
 import re
 import socket
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -80,6 +81,7 @@ def hand_out(
         options=bundle.options,
         files=files,
         packages=bundle.packages,
+        python=sys.version_info[:2],
         withheld=[] if hello.has_script else bundle.withheld,
         folders=[] if hello.has_script else bundle.folders,
         import_folders=[] if hello.has_script else bundle.import_folders,
