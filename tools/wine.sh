@@ -20,7 +20,7 @@ mkdir -p "$1" && cd "$1" && shift
 [ -e py/python.exe ] || micromamba create -y -q -p "$PWD/py" --platform win-64 -c conda-forge python=3.11
 
 # pip reads markers as for Linux, so it gets the whole list and resolves nothing.
-not_needed='uvloop|amdsmi|zeus|nvidia-ml-py|bitsandbytes|pyright|nodeenv|ruff|uv|tensorboard.*'
+not_needed='uvloop|amdsmi|zeus|nvidia-ml-py|bitsandbytes|schedulefree|pyright|nodeenv|ruff|uv|tensorboard.*'
 { cat "$root"/requirements{,-dev}.txt | grep -E '^[a-z]' | grep -Ev "^($not_needed)=="; echo colorama; echo tzdata; } > wanted.txt
 if ! cmp -s wanted.txt installed.txt; then
     touch installed.txt

@@ -37,6 +37,10 @@ JOINERS = ("bob", "carol", "dave")
 DEADLINE = 900
 LIVES = 100
 
+needs_torchscript = pytest.mark.skipif(
+    not hasattr(torch.jit, "script"), reason="this torch has no TorchScript"
+)
+
 CHAOS = """
 import pathlib, random, signal, time
 from thinwire.share._transport import link as _link

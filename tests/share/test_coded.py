@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from share_lab import needs_torchscript
 from simulated_accelerator import simulate_accelerator
 from torch import nn
 from torch.utils.checkpoint import checkpoint
@@ -337,8 +338,8 @@ def test_a_checkpoint_is_plain_torch_and_loads_again():
 @pytest.mark.parametrize(
     "export",
     [
-        torch.jit.trace,
-        lambda layer, _: torch.jit.script(layer),
+        pytest.param(lambda layer, x: torch.jit.trace(layer, x), marks=needs_torchscript),
+        pytest.param(lambda layer, _: torch.jit.script(layer), marks=needs_torchscript),
         lambda layer, x: torch.export.export(layer, (x,)).module(),
     ],
 )

@@ -3,7 +3,7 @@
 import contextlib
 
 import pytest
-from share_lab import CHAOS, Lab
+from share_lab import CHAOS, Lab, needs_torchscript
 
 pytestmark = [pytest.mark.slow, pytest.mark.distributed]
 
@@ -330,6 +330,7 @@ TORCHSCRIPT = {
 
 @pytest.mark.parametrize("name", TORCHSCRIPT)
 @pytest.mark.parametrize("export", ["script(x)", "trace(x, torch.eye(8))"])
+@needs_torchscript
 def test_torchscript_keeps_the_weights_of_python(share, name, export):
     result = share(f"export = lambda x: torch.jit.{export}", TORCHSCRIPT[name])
     result.is_pythons()
@@ -337,6 +338,7 @@ def test_torchscript_keeps_the_weights_of_python(share, name, export):
 
 
 @pytest.mark.parametrize("export", ["script(net)", "trace(net, torch.eye(8))"])
+@needs_torchscript
 def test_batch_norm_in_torchscript_is_not_split(share, export):
     net = "net = nn.Sequential(nn.BatchNorm1d(8), nn.Linear(8, 4))"
     result = share(net, f"train(torch.jit.{export})")
