@@ -34,14 +34,16 @@ DOCTESTS := --doctest-modules --ignore src/thinwire/integrations --ignore src/th
 # tests/first_tier.txt says which slow tests are not in the second tier.
 SUITE := $(PYTEST) $(SHARED) -r fEs $(DOCTESTS) tests src
 # `make test-oldest` takes the floors of pyproject.toml, or else VERSIONS and the newest of the rest.
+# Only `share` takes a torch below 2.9.
 VERSIONS ?=
 OTHER_VENV ?= build/$(if $(VERSIONS),versions,oldest)
-UV_PIP := $(OTHER_VENV)/bin/uv pip install --python $(OTHER_VENV)/bin/python
+MAKE_OTHER_VENV = test -x $(OTHER_VENV)/bin/uv || { $(PYTHON) -m venv $(OTHER_VENV) && $(OTHER_VENV)/bin/python -m pip install -c requirements-dev.txt uv; }
+UV_PIP = $(OTHER_VENV)/bin/uv pip install --python $(OTHER_VENV)/bin/python
 # The tutorials are the README's three jobs.
 VERSION_TESTS ?= tests/test_docs.py tests/share tests/split tests/integrations tests/run/test_unedited.py \
 	-k "not test_docs or (commands_of_a_page and tutorials)"
 
-.PHONY: help install demo compare test test-all test-rest test-share test-oldest test-windows unit lint check format docs site figures bench clean
+.PHONY: help install demo compare test test-all test-rest test-share test-oldest test-old-share test-windows unit lint check format docs site figures bench clean
 .DEFAULT_GOAL := help
 
 help: ## this list
@@ -68,11 +70,19 @@ test-share: $(READY) ## only the tests of share, join and demo; ARGS="-k devices
 	$(PYTEST) $(SHARED) -r fEs tests/share tests/hosts $(ARGS)
 
 test-oldest: ## tutorials, frameworks and splits on the oldest versions allowed; VERSIONS="torch==2.11.*" for others
-	test -x $(OTHER_VENV)/bin/uv || { $(PYTHON) -m venv $(OTHER_VENV) && $(OTHER_VENV)/bin/python -m pip install -c requirements-dev.txt uv; }
+	$(MAKE_OTHER_VENV)
 	$(UV_PIP) --upgrade --resolution $(if $(VERSIONS),highest,lowest-direct) -r pyproject.toml \
-		--extra dev --extra frameworks --extra federated $(foreach version,$(VERSIONS),'$(version)')
+		--extra dev --extra frameworks --extra federated 'torch>=2.9' $(foreach version,$(VERSIONS),'$(version)')
 	$(UV_PIP) --no-deps -e .
 	$(TEST_ENV) $(OTHER_VENV)/bin/python -m pytest -r fEs $(VERSION_TESTS) $(ARGS)
+
+# On import, torch 2.6 would start a pool of compilers, whose pipes the forks of tests/warm.py close.
+test-old-share: export TORCH_WARM_POOL = 0
+test-old-share: OTHER_VENV = build/old-share
+test-old-share: ## a choice of the tests of share on torch 2.6 and transformers 4.54, as kohya's scripts pin them
+	$(MAKE_OTHER_VENV)
+	$(UV_PIP) -r tests/old_share/requirements.txt -e .
+	$(TEST_ENV) $(OTHER_VENV)/bin/python -m pytest -r fEs @tests/old_share/tests.txt $(ARGS)
 
 test-windows: $(READY) ## Windows' Python under Wine, alone and with Linux; sets up 3 GB in build/wine
 	PYTHON=$(abspath $(BIN))/python tools/wine.sh $(WINE) env $(PYTEST) -r fEs --timeout 7200 tests/windows $(ARGS)
@@ -113,7 +123,7 @@ clean: ## remove what the other targets made, run folders excepted
 
 # pip installs the pins, then the package itself, editable and with nothing fetched for its build.
 $(RUNTIME): requirements.txt pyproject.toml
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "thinwire needs Python 3.11 or newer: make PYTHON=python3.11 ...")'
+	@$(PYTHON) -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 16) and "The pinned versions need Python 3.11 to 3.15: make PYTHON=python3.11 ...")'
 	$(PYTHON) -m venv $(VENV)
 	@if $(WANTS_CPU); then $(INSTALL_CPU) --retries 0 --timeout 5 torch || echo "The CPU build of torch is not available: installing the default build."; fi
 	$(PIP) install -r requirements.txt

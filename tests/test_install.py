@@ -9,12 +9,16 @@ import runpy
 import shutil
 import subprocess
 import sys
+import tomllib
+from importlib import metadata
 from pathlib import Path
 
 import pytest
 import torch
 from pcs import Pc
 
+import thinwire as tw
+from thinwire.cli.main import app
 from thinwire.errors import InputError
 from thinwire.extras import needs
 
@@ -107,3 +111,36 @@ def test_a_missing_extra_names_the_command_that_installs_it(monkeypatch):
     message = r"fitting needs scipy .* -m pip install scipy$"
     with pytest.raises(InputError, match=message), needs("scipy", "fitting"):
         import scipy  # noqa: F401
+
+
+def test_the_package_admits_what_kohyas_scripts_pin():
+    requirement = pytest.importorskip("packaging.requirements").Requirement
+    pins = (HOUSE / "tests/old_share/requirements.txt").read_text()
+    pinned = dict(re.findall(r"(\S+)==(\S+)", pins), numpy="1.26.4")
+    project = tomllib.loads((HOUSE / "pyproject.toml").read_text())["project"]
+    needed = [x for x in map(requirement, project["dependencies"]) if x.name in pinned]
+    assert "torch" in [x.name for x in needed]
+    assert [str(x) for x in needed if pinned[x.name] not in x.specifier] == []
+
+
+@pytest.mark.slow
+def test_what_needs_a_newer_torch_says_so_when_it_starts(monkeypatch):
+    def command(words: str):
+        return app(words.split(), standalone_mode=False)
+
+    monkeypatch.setattr(metadata, "version", {"torch": "2.8.0+cu128"}.get)
+    model = torch.nn.Linear(1, 1)
+    for start in (
+        lambda: command("run --hosts 2 train.py"),
+        lambda: command("fed train"),
+        lambda: command("join 127.0.0.1 absent.py"),
+        lambda: tw.distribute(model, torch.optim.SGD(model.parameters())),
+        lambda: tw.split_pretrained("./absent"),
+    ):
+        with pytest.raises(InputError, match=r"needs torch 2\.9 or newer, .* has 2\.8\.0"):
+            start()
+    with pytest.raises(InputError, match=r"absent\.py"):
+        command("share absent.py")
+    assert not command("cite --help")
+    monkeypatch.setattr(metadata, "version", {"torch": "2.10.0"}.get)
+    assert not command("cite gtopk")

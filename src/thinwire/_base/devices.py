@@ -7,7 +7,23 @@ import socket
 
 import torch
 
+from thinwire._base.torch_internals import BEFORE_2_7
 from thinwire.errors import InputError
+
+
+def current_accelerator(check_available: bool = False) -> torch.device | None:
+    """The accelerator that torch is built for. With `check_available`, only if there is one."""
+    if not BEFORE_2_7:
+        return torch.accelerator.current_accelerator(check_available=check_available)
+    # That release's own function starts the driver, and raises if it finds no device.
+    if check_available and not torch.accelerator.is_available():
+        return None
+    builds = {
+        "cuda": torch.backends.cuda.is_built(),
+        "xpu": getattr(torch.version, "xpu", None),
+        "mps": torch.backends.mps.is_built(),
+    }
+    return next((torch.device(kind) for kind, is_built in builds.items() if is_built), None)
 
 
 def choose_device(asked: str, local_rank: int = 0) -> torch.device:
@@ -22,7 +38,7 @@ def choose_device(asked: str, local_rank: int = 0) -> torch.device:
     Raises:
         InputError: not there; says what is.
     """
-    here = torch.accelerator.current_accelerator(check_available=True)
+    here = current_accelerator(check_available=True)
     count = 0 if here is None else torch.accelerator.device_count()
     if asked == "cpu" or (asked == "auto" and not count):
         return torch.device("cpu")
@@ -47,7 +63,7 @@ def _what_is_here(asked: str, here: torch.device | None, count: int) -> str:
     if here is not None and count:
         indices = "" if count == 1 else f" to {here.type}:{count - 1}"
         return f"{host} has cpu, {here.type} and {here.type}:0{indices}"
-    built = torch.accelerator.current_accelerator()
+    built = current_accelerator()
     if built is not None and asked.partition(":")[0] == built.type:
         why = "if there is a GPU, install its driver and look at CUDA_VISIBLE_DEVICES"
     else:

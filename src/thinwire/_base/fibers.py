@@ -22,6 +22,7 @@ from typing import Any
 import torch
 from greenlet import GreenletExit, getcurrent, greenlet
 
+from thinwire._base.devices import current_accelerator
 from thinwire._base.torch_internals import any_autocast, graph_task_id, set_grad_enabled
 from thinwire.errors import WaitInBackwardError
 
@@ -64,7 +65,7 @@ def stack_reader() -> Callable[[], list[FrameType]]:
 
 def _device_types() -> tuple[str, ...]:
     # Asking whether it is available would bar CUDA in every process forked from this one.
-    accelerator = torch.accelerator.current_accelerator()
+    accelerator = current_accelerator()
     return ("cpu",) if accelerator is None else ("cpu", accelerator.type)
 
 

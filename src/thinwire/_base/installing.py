@@ -1,4 +1,4 @@
-"""The command that installs packages and leaves this machine's build of torch in place."""
+"""Advice on installing: a command that keeps this machine's torch, and when that is too old."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import sys
 from importlib import metadata
 
 from thinwire._base.system.shell import command_line
+from thinwire.errors import InputError
 
 BUILT_FOR_TORCH = frozenset({"torch", "torchvision", "torchaudio", "torchcodec", "xformers"})
 """Each release of these fits one release of torch."""
@@ -29,3 +30,17 @@ def install_command(*requirements: str) -> str:
         if re.fullmatch(r"cu\d+|rocm[\d.]+|xpu|cpu", build):
             words += ["--extra-index-url", f"https://download.pytorch.org/whl/{build}"]
     return command_line(words)
+
+
+def refuse_old_torch(what: str) -> None:
+    """Raise an `InputError` under a torch that the package admits only for the sake of `share`."""
+    try:
+        version = metadata.version("torch")  # importing it would take seconds
+    except metadata.PackageNotFoundError:
+        return
+    if tuple(map(int, re.findall(r"\d+", version)[:2])) < (2, 9):
+        raise InputError(
+            f"{what} needs torch 2.9 or newer, and this environment has {version}, which is "
+            "enough for thinwire share. To keep this torch for your other programs, install "
+            "thinwire in a new environment too (docs/guides/install.md)"
+        )

@@ -1,7 +1,8 @@
 """The private names of torch that thinwire uses; see docs/reference/torch.md.
 
 torch may rename any of them. This module then still imports. Public functions stand in where they
-can; otherwise one feature is lost, with a warning or an error when it is first needed.
+can; otherwise one feature is lost, with a warning or an error when it is first needed. `share` asks
+for the names that a way of dividing needs before it takes that way.
 """
 
 from __future__ import annotations
@@ -22,6 +23,8 @@ from torch.optim import Optimizer
 
 from thinwire.errors import InputError
 
+BEFORE_2_7 = torch.__version__.startswith("2.6.")
+
 CLIP = "torch.nn.utils.clip_grad._group_tensors_by_device_and_dtype"
 NEXT_BATCH = "torch.utils.data.dataloader._BaseDataLoaderIter.__next__"
 LOADER_WITH_WORKERS = "torch.utils.data.dataloader._MultiProcessingDataLoaderIter"
@@ -39,6 +42,26 @@ SIMULATED_DDP = (
     "nn.parallel.distributed._verify_param_shape_across_processes",
 )
 """What `run/_simulated/_ddp.py` replaces or calls in the processes of simulated ranks."""
+
+_QUEUE_CALLBACK = "autograd.Variable._execution_engine.queue_callback"
+_USE_COUNT = "_C._storage_Use_Count"
+_SET_VERSION = "_C._autograd._unsafe_set_version_counter"
+
+FOR_SHARING = (
+    "Tensor._version",
+    "Tensor._base",
+    "Tensor._backward_hooks",
+    "Tensor._post_accumulate_grad_hooks",
+    "UntypedStorage._cdata",
+    "_C.DisableTorchFunctionSubclass",
+    "_C._current_graph_task_id",
+    "autograd._get_sequence_nr",
+    "utils._python_dispatch.TorchDispatchMode",
+)
+"""Without any of these, `share` can't tell whether a joiner computes what the first host would."""
+
+FOR_SPLIT_BATCHES = (_QUEUE_CALLBACK,)
+FOR_ALTERNATING_BATCHES = (_USE_COUNT, _SET_VERSION)
 
 # Attributes that are set, or read with a default.
 STEP_UNSCALES = "_step_supports_amp_scaling"
@@ -93,8 +116,7 @@ graph_task_id: Callable[[], int] = _function(
     "_C._current_graph_task_id", "a wait inside a backward pass may hang instead of raising", -1
 )
 queue_callback: Callable[[Callable[[], object]], None] = _function(
-    "autograd.Variable._execution_engine.queue_callback",
-    "a failed exchange of DDP's buckets is raised one step late",
+    _QUEUE_CALLBACK, "a failed exchange of DDP's buckets is raised one step late"
 )
 any_autocast: Callable[[], bool] = find("_C._is_any_autocast_enabled") or (lambda: True)
 set_grad_enabled: Callable[[bool], Any] = find("_C._set_grad_enabled") or torch.set_grad_enabled
@@ -176,10 +198,20 @@ def accumulation_hooks(tensor: torch.Tensor) -> dict[int, Any]:
 
 # Compilers and transforms.
 
+
+def _has_saving_hooks(_ignores_tracing: bool) -> bool:
+    """torch refuses to disable the hooks on saved tensors while a checkpoint has set some."""
+    try:
+        with torch.autograd.graph.disable_saved_tensors_hooks("hooks are set"):
+            return False
+    except RuntimeError:
+        return True
+
+
 _frame_callback = find("_C._dynamo.eval_frame.get_eval_frame_callback") or bool
 _is_tracing = find("_C._is_tracing") or bool
 _in_functorch = find("_C._are_functorch_transforms_active") or bool
-_saving_hooks = find("_C._autograd._top_saved_tensors_default_hooks") or bool
+_saving_hooks = find("_C._autograd._top_saved_tensors_default_hooks") or _has_saving_hooks
 
 
 def is_transformed() -> bool:
@@ -193,6 +225,13 @@ def is_transformed() -> bool:
     )
 
 
+def is_wrapped_by_transform(tensor: torch.Tensor) -> bool:
+    """Whether this is a tensor inside `vmap` or another function of `torch.func`."""
+    if BEFORE_2_7:
+        return find("_C._functorch.is_functorch_wrapped_tensor")(tensor)
+    return torch.func.debug_unwrap(tensor) is not tensor
+
+
 def never_compile_frame(function: Any) -> None:
     """Have `torch.compile` begin at the functions that this one calls."""
     frames = sys.modules.get("torch._dynamo.eval_frame")
@@ -200,11 +239,33 @@ def never_compile_frame(function: Any) -> None:
 
 
 def never_compile(function: Any) -> None:
-    """Keep `torch.compile` out of a function and of all that it calls, unless it is inlined."""
+    """Keep `torch.compile` out of a function and of all that it calls, unless it is inlined.
+
+    torch 2.6 leaves out only the function itself, so that one makes its calls by `call_uncompiled`.
+    """
     frames = find("_C._dynamo.eval_frame")
+    if BEFORE_2_7:
+        return frames.skip_code(function.__code__)
     with contextlib.suppress(AttributeError):
         skip = frames._FrameAction.SKIP
         frames.set_code_exec_strategy(function.__code__, frames._FrameExecStrategy(skip, skip))
+
+
+_set_frame_callback = find("_C._dynamo.eval_frame.set_eval_frame") if BEFORE_2_7 else None
+
+
+def call_uncompiled(function: Callable[..., Any], *args: Any) -> Any:
+    """Make a call from a function that was given to `never_compile`."""
+    if _set_frame_callback is None:
+        return function(*args)
+    callback = _set_frame_callback(None)
+    try:
+        return function(*args)
+    finally:
+        _set_frame_callback(callback)
+
+
+never_compile(call_uncompiled)
 
 
 def has_compiled() -> bool:
@@ -357,13 +418,17 @@ def storage_id(tensor: torch.Tensor) -> int:
 
 def storage_users(tensor: torch.Tensor) -> int:
     """Grows by one with each tensor that has this one's storage."""
-    return require("_C._storage_Use_Count", "alternate batches")(storage_id(tensor))
+    return require(_USE_COUNT, "alternate batches")(storage_id(tensor))
 
 
 def set_versions(tensors: Sequence[torch.Tensor], versions: Sequence[int]) -> None:
     """Set what `version` gives, and what autograd compares with that of a forward pass."""
-    setter = require("_C._autograd._unsafe_set_version_counter", "alternate batches")
-    setter(tuple(tensors), tuple(versions))
+    setter = require(_SET_VERSION, "alternate batches")
+    if BEFORE_2_7:
+        for tensor, number in zip(tensors, versions, strict=True):
+            setter(tensor, number)
+    else:
+        setter(tuple(tensors), tuple(versions))
 
 
 no_torch_function: Any = vars(nn.Parameter)["__torch_function__"]

@@ -1,5 +1,5 @@
-"""The root command: orders the verbs of `--help`, refuses verbs on Windows, and keeps the help of
-positional arguments, which typer 0.20 loses with click 8.5."""
+"""The root command: orders the verbs of `--help`, refuses those that this machine can't run, and
+keeps the help of positional arguments, which typer 0.20 loses with click 8.5."""
 
 from __future__ import annotations
 
@@ -37,6 +37,9 @@ _NEED_POSIX = {
 }
 """The verbs that can't work on Windows, and what to do there instead."""
 
+_WITH_ANY_TORCH = {"share", "join", "demo", "pairs", "report", "doctor"}
+"""The verbs that work with the oldest torch that the package admits. `join` asks by its run."""
+
 _PANELS = {
     "Train": ("share", "join", "demo", "run", "serve", "pairs", "report"),
     "Published systems: run them, and test their claims": (
@@ -72,6 +75,10 @@ class Verbs(TyperGroup):
         for verb in {args[0], " ".join(args[:2])} & _NEED_POSIX.keys():
             if not {*args} & {*ctx.help_option_names}:
                 refuse_windows(f"thinwire {verb}", _NEED_POSIX[verb])
+        if args[0] in _PANEL_OF.keys() - _WITH_ANY_TORCH and not {*args} & {*ctx.help_option_names}:
+            from thinwire._base.installing import refuse_old_torch  # `share` starts without it
+
+            refuse_old_torch(f"thinwire {args[0]}")
         return super().resolve_command(ctx, args)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:

@@ -12,6 +12,7 @@ import typer
 from click.core import ParameterSource
 from typer.core import TyperCommand
 
+from thinwire._base.installing import refuse_old_torch
 from thinwire.cli._arguments import refuse_others
 from thinwire.cli.everyday import ConfigOption, DataOption, SetOption, TaskOption, given_settings
 from thinwire.errors import InputError, nearest
@@ -451,6 +452,7 @@ def join(
         size = parse_size(hold)
     except InputError as error:
         raise InputError(f"--hold: {error}") from None
+    refuse_old_torch("joining thinwire serve")
     if invitation is not None and invitation.kind is Kind.SERVED_SCRIPT and not script:
         from thinwire.hosts.served import fetch_served
 

@@ -23,6 +23,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from thinwire._base.devices import current_accelerator
 from thinwire._base.torch_internals import tree_leaves, tree_map_only
 from thinwire.coded.layer import AbstractCodedLayer
 from thinwire.coded.master import Master
@@ -157,7 +158,7 @@ class _Comparison:
 
 
 def _tolerance(layer: AbstractCodedLayer) -> float:
-    weights, device = layer.coded, torch.accelerator.current_accelerator()
+    weights, device = layer.coded, current_accelerator()
     kinds = ["cpu"] if device is None else ["cpu", device.type]
     dtypes = [torch.get_autocast_dtype(kind) for kind in kinds if torch.is_autocast_enabled(kind)]
     codes = [code for code in (weights.by_row, weights.by_column) if code is not None]

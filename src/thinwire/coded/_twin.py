@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from thinwire._base.torch_internals import is_wrapped_by_transform
 from thinwire.coded._check import do_nothing
 from thinwire.coded._loan import Loan
 from thinwire.coded._messages import Request
@@ -57,7 +58,7 @@ class Twin(AbstractCodedLayer):
             return False
         if type(x) is not torch.Tensor or x.layout != torch.strided or x.is_nested or not x.numel():
             return False
-        if torch.func.debug_unwrap(x) is not x:  # under `vmap` and its like
+        if is_wrapped_by_transform(x):
             return False
         channels = x.shape[-1:] if weight.dim() == 2 else x.shape[-3:-2]
         return channels == (self.coded.inputs,)

@@ -31,7 +31,11 @@ for index in range(torch.accelerator.device_count()):
 _START_GPU = """
 try:
     import torch
-    torch.get_device_module(torch.accelerator.current_accelerator() or "cuda").init()
+    try:
+        kind = torch.accelerator.current_accelerator()
+    except RuntimeError:  # torch 2.6 names only one that works
+        kind = None
+    torch.get_device_module(kind or "cuda").init()
 except Exception as error:
     print("reason:", *str(error).split())
 """

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from thinwire._base import log
+from thinwire._base.installing import refuse_old_torch
 from thinwire._base.printing import say
 from thinwire._base.system.awake import staying_awake
 from thinwire._base.system.sockets import keep_alive
@@ -98,6 +99,7 @@ def _join_once(request: Joining, name: str, invitation: Invitation) -> None:
             with one_card(request.device) as card, contextlib.closing(enter()) as entrance:
                 help_run(entrance, card, request.patience)
         else:
+            refuse_old_torch("joining thinwire run --hosts")
             ready = readiness(request.processes)
             with contextlib.closing(enter()) as entrance:
                 _run_ranks(entrance, ready, name)

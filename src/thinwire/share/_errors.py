@@ -20,7 +20,7 @@ class SmallBatchError(UndividableError):
 
 
 class UnfitError(UndividableError):
-    """A model's hooks or weights rule out every way of dividing."""
+    """A model's hooks or weights, or this release of torch, rule out every way of dividing."""
 
 
 class SmallJoinersError(UndividableError):

@@ -6,6 +6,7 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
+from thinwire._base.installing import refuse_old_torch
 from thinwire.errors import InputError
 from thinwire.extras import needs
 from thinwire.wire.rendezvous import place_from_environment
@@ -60,6 +61,7 @@ def split_pretrained(
         InputError: an argument is wrong, the weights don't fit, or the model can't be split. A
             model is also refused if splitting changes the gradients of a miniature copy of it.
     """
+    refuse_old_torch("splitting a model")
     arguments = {"cuts": cuts, "bits": bits, "tokens": tokens, "full": full, "head": head}
     arguments |= {"proof": proof, "deadline": deadline, "interface": interface}
     check_arguments(arguments)

@@ -10,6 +10,7 @@ import msgspec
 import torch
 import torch.distributed as dist
 
+from thinwire._base.devices import current_accelerator
 from thinwire._base.system.kind import system_name
 from thinwire.errors import InputError
 
@@ -88,7 +89,7 @@ def _device() -> str:
 
 def device_without_backend() -> str:
     """The type of this host's accelerator if torch can't send its tensors, as for "mps"."""
-    built_for = torch.accelerator.current_accelerator()
+    built_for = current_accelerator()
     backend = (
         dist.Backend.default_device_backend_map.get(built_for.type, "gloo") if built_for else ""
     )

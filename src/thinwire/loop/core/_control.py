@@ -13,6 +13,7 @@ from typing import Any
 import torch
 
 from thinwire import collectives
+from thinwire._base.installing import refuse_old_torch
 from thinwire.errors import InputError
 from thinwire.loop.core._settings import same_setting, settings_of
 from thinwire.methods import Method
@@ -43,6 +44,7 @@ def connect_ranks(
         expected: what must be equal on all ranks.
         options: further arguments of `connect`, for the real wire.
     """
+    refuse_old_torch("training with one of thinwire's methods")
     if (virtual := session()) is None:
         return connect(num_servers=method.servers, expected=expected, **options)
     about = {"method": repr(method), "num_params": num_params}

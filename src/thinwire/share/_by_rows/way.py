@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from thinwire._base.torch_internals import next_node_number
+from thinwire._base.torch_internals import FOR_SPLIT_BATCHES, next_node_number
 from thinwire.share import _time
 from thinwire.share._by_rows.autograd import Tally
 from thinwire.share._by_rows.record import Recording
@@ -25,7 +25,7 @@ from thinwire.share._errors import UndividableError, log_error
 from thinwire.share._pool.replicas import Replicas
 from thinwire.share._pool.workload import OnAlone, Workload
 from thinwire.share._script.devices import Moment, finished
-from thinwire.share._script.obstacles import refuse_unfit
+from thinwire.share._script.obstacles import obstacle_in_torch, refuse_unfit
 from thinwire.share._script.rows import cost_of
 from thinwire.share._script.trees import outline, tensors_of
 
@@ -203,6 +203,8 @@ class ByRows:
             return None
         try:
             refuse_unfit(state)  # first, since a larger batch wouldn't help then
+            if obstacle := obstacle_in_torch(FOR_SPLIT_BATCHES):
+                raise obstacle
             if not strategy.splitter.has_enough_rows(state, call.inputs):
                 return None
         except Exception as error:

@@ -13,7 +13,7 @@ import torch
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
-from thinwire._base.torch_internals import view_base
+from thinwire._base.torch_internals import is_wrapped_by_transform, view_base
 from thinwire.share._checking.signs import READERS, line_of
 from thinwire.share._script.rows import Cut
 from thinwire.share._script.trees import PLAIN, dense_tensors, tensors_of
@@ -172,4 +172,6 @@ def _place_of(frame: FrameType | None) -> int:
 def _whole_numbers(tensor: torch.Tensor) -> Any:
     if tensor.is_floating_point() or tensor.is_complex() or tensor.numel() > _MAX_NUMBERS:
         return None
-    return None if tensor.is_meta else tensor.flatten().tolist()
+    if tensor.is_meta or is_wrapped_by_transform(tensor):  # transformers 4 makes masks by `vmap`
+        return None
+    return tensor.flatten().tolist()

@@ -22,6 +22,7 @@ from typing import Any
 import torch
 
 from thinwire._base.patching import Patch, patch, substitute
+from thinwire._base.torch_internals import FOR_SHARING
 from thinwire.share import _time
 from thinwire.share._errors import UndividableError, describe_obstacle, log_error
 from thinwire.share._evaluation.ahead import ReadAhead, size_of
@@ -33,6 +34,7 @@ from thinwire.share._evaluation.joiners import Joiners
 from thinwire.share._evaluation.task import Batch, EvaluationTask, Output, predict
 from thinwire.share._pool.replicas import Replica, Replicas
 from thinwire.share._script.devices import finished
+from thinwire.share._script.obstacles import obstacle_in_torch
 from thinwire.share._script.trees import detached
 
 _FEWEST = 5
@@ -129,6 +131,8 @@ class SharedLoop:
             if self._experience.is_refused or self._is_short():
                 self._stop()
             elif self._pool.poll():
+                if obstacle := obstacle_in_torch(FOR_SHARING):
+                    raise obstacle
                 self._unmarked = Unmarked(trainer)
                 copy = detached(inputs)  # the step may change its inputs
         if copy is None:

@@ -44,7 +44,8 @@ def finished(device: torch.device) -> float:
                 module.current_stream(device).synchronize()
             else:
                 module.synchronize(*([] if device.type == "mps" else [device]))
-        except torch.AcceleratorError:  # a kernel has failed, which the script must hear
+        # A kernel has failed, which the script must hear. Before torch 2.8, `item` raises that.
+        except getattr(torch, "AcceleratorError", ()):
             raise
         except Exception as error:
             log.tolerated(_ASKING, error)

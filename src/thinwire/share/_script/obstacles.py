@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import operator
+from collections.abc import Sequence
 from typing import Any
 
-from thinwire._base.torch_internals import accumulation_hooks
+import torch
+
+from thinwire._base.torch_internals import FOR_SHARING, accumulation_hooks, find
 from thinwire.share._errors import UndividableError, UnfitError
 from thinwire.share._script.state import State
 from thinwire.share._script.trees import tensors_of
@@ -13,8 +16,21 @@ from thinwire.share._script.trees import tensors_of
 _STEPS_IN_BACKWARD = ("its optimizer steps inside backward", "A usual one would help")
 
 
+def obstacle_in_torch(
+    paths: Sequence[str], kind: type[UndividableError] = UndividableError
+) -> UndividableError | None:
+    """An obstacle if this torch lacks one of these private names."""
+    for path in paths:
+        if find(path) is None:
+            reason = f"torch {torch.__version__} has no torch.{path}"
+            return kind(reason, "A newer thinwire, or torch 2.14, would help")
+    return None
+
+
 def refuse_unfit(state: State) -> None:
-    """Raise an `UnfitError` if a model's hooks or weights keep it on one host."""
+    """Raise an `UnfitError` if a model's hooks or weights, or this torch, keep it on one host."""
+    if obstacle := obstacle_in_torch(FOR_SHARING, UnfitError):
+        raise obstacle
     if any(map(accumulation_hooks, state.params)):
         raise UnfitError(*_STEPS_IN_BACKWARD)
     if not all(map(operator.attrgetter("is_leaf"), state.params)):

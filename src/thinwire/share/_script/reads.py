@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from thinwire._base.patching import Patch, substitute, this_thread
-from thinwire._base.torch_internals import never_compile, storage_id, storage_users
+from thinwire._base.torch_internals import call_uncompiled, never_compile, storage_id, storage_users
 from thinwire.share._script.bulk import gradients_of
 
 _PLAIN: Any = torch.Tensor.grad
@@ -52,16 +52,16 @@ class Reads:
 
     def _get(self, param: nn.Parameter) -> torch.Tensor | None:
         if not torch.compiler.is_compiling():
-            self._note(param, is_clearing=False)
+            call_uncompiled(self._note, param, False)
         return _PLAIN.__get__(param)
 
     def _set(self, param: nn.Parameter, gradient: torch.Tensor | None = None) -> None:
         if not torch.compiler.is_compiling():
-            self._note(param, is_clearing=gradient is None)
+            call_uncompiled(self._note, param, gradient is None)
         _PLAIN.__set__(param, gradient)
 
     def _note(self, param: nn.Parameter, is_clearing: bool) -> None:
-        frame = sys._getframe(2)
+        frame = sys._getframe(3)  # above `call_uncompiled` and the property
         caller = frame.f_globals.get("__name__") or ""
         if caller.startswith("thinwire.share.") or this_thread() != self._thread:
             return

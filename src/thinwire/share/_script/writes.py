@@ -12,7 +12,7 @@ from torch import nn
 
 from thinwire._base.patches import WEIGHT_WRITERS
 from thinwire._base.patching import Patch, substitute, this_thread
-from thinwire._base.torch_internals import never_compile
+from thinwire._base.torch_internals import call_uncompiled, never_compile
 from thinwire.share._script.state import State
 
 _DATA: Any = torch.Tensor.data
@@ -58,10 +58,13 @@ class FrozenWrites:
             self._patches.pop()()
 
     def note(self, param: nn.Parameter) -> None:
-        """A wrapper is about to give its caller write access to a parameter."""
+        """A wrapper is about to give its caller write access to a parameter.
+
+        It calls this by `call_uncompiled`, so that caller is three frames up.
+        """
         if param.requires_grad or self._state is None or this_thread() != self._thread:
             return
-        caller = str(sys._getframe(2).f_globals.get("__name__"))
+        caller = str(sys._getframe(3).f_globals.get("__name__"))
         if caller.startswith("thinwire.") or self._is_paused():
             return
         if self._ids is None:  # only now, since most steps touch no frozen weight
@@ -73,12 +76,12 @@ class FrozenWrites:
 
     def _get_data(self, param: nn.Parameter) -> torch.Tensor:
         if not torch.compiler.is_compiling():
-            self.note(param)
+            call_uncompiled(self.note, param)
         return _DATA.__get__(param)
 
     def _set_data(self, param: nn.Parameter, data: torch.Tensor) -> None:
         if not torch.compiler.is_compiling():
-            self.note(param)
+            call_uncompiled(self.note, param)
         _DATA.__set__(param, data)
 
 
@@ -87,7 +90,7 @@ def _wrapped(writes: FrozenWrites, name: str) -> Callable[..., Any]:
 
     def method(param: nn.Parameter, /, *args: Any, **kwargs: Any) -> Any:
         if not torch.compiler.is_compiling():
-            writes.note(param)
+            call_uncompiled(writes.note, param)
         return plain(param, *args, **kwargs)
 
     return method

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 
 from thinwire._base.torch_internals import (
+    call_uncompiled,
     never_compile,
     no_torch_function,
 )
@@ -88,8 +89,8 @@ class _Watched(PlainLeaf):
     def grad(self) -> torch.Tensor | None:
         if torch.compiler.is_compiling():
             return _PLAIN.__get__(self)
-        if on_read := _release(self)():
-            on_read()
+        if on_read := call_uncompiled(_release, self)():
+            call_uncompiled(on_read)
         return self.grad
 
     @grad.setter

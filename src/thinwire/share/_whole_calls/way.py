@@ -12,6 +12,7 @@ from enum import Enum, auto
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from thinwire._base.torch_internals import FOR_ALTERNATING_BATCHES, FOR_SHARING
 from thinwire.share._calls.graph import INNER, RETURN_IT, MarkedCall
 from thinwire.share._calls.task import GradOutputs
 from thinwire.share._calls.way import BackwardPass, Call, Event, Forward, Surroundings
@@ -21,6 +22,7 @@ from thinwire.share._pool.replicas import Replica
 from thinwire.share._pool.scheduler import StepState
 from thinwire.share._pool.workload import Workload
 from thinwire.share._script.devices import Moment, Stopwatch
+from thinwire.share._script.obstacles import obstacle_in_torch
 from thinwire.share._script.state import State
 from thinwire.share._script.writes import FrozenWrites
 from thinwire.share._whole_calls.delay import DelayedGradients
@@ -105,6 +107,8 @@ class WholeCalls:
         self._is_computing = False
         if isinstance(state.roots[""], DistributedDataParallel):
             obstacle = UndividableError("DDP's hooks read each call's gradient")
+            self.loop.hinder(obstacle, for_good=True)
+        if obstacle := obstacle_in_torch((*FOR_SHARING, *FOR_ALTERNATING_BATCHES)):
             self.loop.hinder(obstacle, for_good=True)
 
     @property
