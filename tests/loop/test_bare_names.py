@@ -195,3 +195,25 @@ def test_odsgd_ends_lower_without_the_setting_that_it_warns_of():
     before, (warning,) = fine_tune(40, method="odsgd", local_momentum=0)
     assert "Leave out local_momentum" in warning
     assert fine_tune(40, method="odsgd")[0] < before
+
+
+def test_batch_norm_is_named_only_for_long_rounds_and_recomputing_it_then_lowers_the_loss():
+    def trained(**line):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(4, 5), nn.BatchNorm1d(5), nn.Linear(5, 1))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+        with said() as messages, tw.distribute(model, optimizer, method="diloco", **line):
+            for number in range(40):
+                step(model, optimizer, tw.rank(), number)
+        return model, "update_bn" in "".join(gathered(messages())[0])
+
+    def loss():
+        x = X[2].flatten(0, 1)
+        return (model.eval()(x)[:, 0] - x.sum(1)).square().mean().item()
+
+    assert not trained()[1]
+    model, warns = trained(every=40)
+    before = loss()
+    torch.optim.swa_utils.update_bn(X[:2].flatten(1, 2), model)
+    assert warns
+    assert loss() < before

@@ -110,3 +110,9 @@ def test_the_advised_settings_bring_a_short_diloco_near_dense_training():
     assert [warning.partition("Take")[0] for warning in said] == [text.partition("Take")[0]]
     assert defaults > 3 * dense
     assert better < 1.15 * dense
+
+
+@pytest.mark.slow
+def test_one_process_ends_lower_as_the_plain_loop_that_its_warning_advises():
+    with pytest.warns(SettingsWarning, match='use method="auto"'):
+        assert fine_tune("auto") < fine_tune("topk")

@@ -67,7 +67,7 @@ class Cautions:
     def follow(self, method: Method, guessed: bool = False) -> None:
         """The training goes on with this method."""
         self._method, self._guessed = method, guessed
-        self._has_length = self._has_advised = False
+        self._has_length = self._has_advised = self._doubts_statistics = False
 
     def begin(self, model: nn.Module) -> None:
         """Check what is known before the first step."""
@@ -78,8 +78,14 @@ class Cautions:
                 + worded(code='"alone"', flags="alone")
             )
         apart = self._size > 1 and not self._method.traits.lockstep
+        self._doubts_statistics = apart and _has_statistics(model)
+        if not self._has_rule:  # or the length decides
+            self._check_statistics()
+
+    def _check_statistics(self) -> None:
+        doubts, self._doubts_statistics = self._doubts_statistics, False
         # Under a rule's settings, the ranks' models stay close enough for their statistics.
-        if apart and _has_statistics(model) and not self._is_cautious():
+        if doubts and not (self._has_rule and self._is_cautious()):
             self.warn(
                 "changes the weights after BatchNorm has gathered its running statistics, which "
                 "can cost accuracy. Recompute them after training, with "
@@ -120,15 +126,19 @@ class Cautions:
 
     def length(self, steps: float) -> None:
         """Check the steps of the whole training: as soon as they are known, or at the end."""
-        if self._has_length or self._size == 1 or not 0 < steps < math.inf:
-            return
+        if self._size > 1 and 0 < steps < math.inf and not self._has_length:
+            self._check_length(int(steps))
+        self._check_statistics()
+
+    def _check_length(self, steps: int) -> None:
         self._has_length = True
         is_fitted = self._has_rule and self._method == fitted(type(self._method), self.facts)
-        self.facts = replace(self.facts, steps=int(steps))
+        self.facts = replace(self.facts, steps=steps)
         if is_fitted:
+            self._doubts_statistics = False
             self._check_reach()
         elif not self._is_cautious() and (
-            harm := _too_short(self._method, int(steps), strictly=self._has_rule)
+            harm := _too_short(self._method, steps, strictly=self._has_rule)
         ):
             self._advise(*harm)
 

@@ -32,7 +32,7 @@ class LengthWatch:
     Args:
         optimizer: the script's optimizer.
         comm: this rank's endpoint.
-        on_length: called at most once with the steps of the whole training; 0 if unknown.
+        on_length: called once with the steps of the whole training; 0 if unknown.
 
     Attributes:
         stop: ends the watch.
@@ -59,8 +59,8 @@ class LengthWatch:
             self._is_new = any(each.last_epoch <= 1 for each, _ in schedulers_of([self]))
         elif self.steps == _WATCHED:
             self.stop()
-            if self._is_new:
-                self._on_length(scheduled_steps(self, epoch_steps(self._batches), probe=True))
+            epoch = epoch_steps(self._batches)
+            self._on_length(scheduled_steps(self, epoch, probe=True) if self._is_new else 0)
 
 
 def epoch_steps(batches: Sequence[Counter[int]]) -> float:

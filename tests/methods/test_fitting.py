@@ -1,0 +1,53 @@
+"""The rules of bare names give valid settings, and keep to their share of DDP's bytes."""
+
+import itertools
+from dataclasses import replace
+
+import pytest
+import torch
+
+from thinwire.errors import InputError
+from thinwire.methods import SSGD, GTopK, TopK, build_method
+from thinwire.methods._fitting import RULES, Facts, fitted
+from thinwire.methods.harm import Cautions
+from thinwire.methods.table import method_from_repr
+
+
+@pytest.mark.parametrize("kind", RULES)
+def test_a_rule_s_settings_can_be_stored_and_are_warned_of_only_in_a_short_training(kind):
+    for ranks, steps, rate in itertools.product((2, 3, 8, 64), (5, 20_000, 10**7), (0, 0.01, 9)):
+        facts = Facts(ranks=ranks, steps=steps, optimizer="AdamW", rate=rate)
+        method = fitted(kind, facts)
+        assert method_from_repr(repr(method), RULES) == method
+        cautions = Cautions(method, 1, ranks)
+        cautions.facts = facts
+        cautions.unknown_links()
+        cautions.length(steps)
+        assert len(cautions.given) == (steps == 5 and kind.__name__ != "ODSGD")
+
+
+@pytest.mark.parametrize("kind", [TopK, GTopK])
+@pytest.mark.parametrize("ranks", [2, 4, 8])
+def test_a_sparse_rule_sends_less_than_a_sixth(kind, ranks):
+    method = replace(fitted(kind, Facts(ranks=ranks, on_buckets=True)), packing="plain")
+    sparse, dense = (sum(each.sent_bytes(10**6, ranks, 1)) for each in (method, SSGD()))
+    assert dense / 8 < sparse < dense / 6
+
+
+def test_only_adam_below_a_high_rate_gets_longer_steps():
+    scales = [fitted(GTopK, Facts(ranks=4, rate=rate)).lr_scale for rate in (0, 0.01, 0.2, 0.5)]
+    assert scales == [1, 2, 1.5, 1]
+
+
+@pytest.mark.parametrize("name", ["topk", "gtopk", "oktopk", "lags", "saps", "adsp", "ashl"])
+def test_lr_scale_multiplies_the_rate_and_leaves_released_checkpoints_alone(run_method, name):
+    plain = fitted(type(build_method(name, {})), Facts(ranks=3))
+    scaled = run_method(replace(plain, lr_scale=2), 3, lr=0.05, steps=4).params[0]
+    assert torch.equal(scaled, run_method(plain, 3, lr=0.1, steps=4).params[0])
+    assert "lr_scale" not in repr(plain)
+
+
+@pytest.mark.parametrize(("name", "settings"), [("topk", {}), ("adsp", {"local": "accumulate"})])
+def test_lr_scale_is_refused_without_local_steps(name, settings):
+    with pytest.raises(InputError, match="needs"):
+        build_method(name, settings | {"lr_scale": 2})
