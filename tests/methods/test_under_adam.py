@@ -62,7 +62,7 @@ def test_top_k_of_updates_follows_its_rule():
 def test_no_update_is_lost_or_counted_twice(name, settings, monkeypatch):
     """With gradients that ignore the weights, the end is the mean of two separate trainings."""
     monkeypatch.setattr(
-        Worker, "gradient", lambda w, _: torch.randn(len(w.params), generator=w.rng)
+        Worker, "gradient", lambda w, _, **__: torch.randn(len(w.params), generator=w.rng)
     )
 
     def apart(w):
