@@ -11,15 +11,13 @@ from thinwire.errors import InputError
 
 @pytest.mark.parametrize(("numel", "count"), [(1, 1), (10, 3), (1000, 999), (2**33, 7), (50, 50)])
 def test_one_place_is_drawn_from_each_of_equal_ranges(numel, count):
-    edges = [numel * i // count for i in range(count + 1)]
+    # Dealt out in turn, the elements give lengths that differ by at most one, the longer first.
+    edges = np.cumsum([0, *(len(range(first, numel, count)) for first in range(count))])
     for seed in (0, 1, 2**63 - 1):
         places = stratified(numel, count, seed)
         assert places.shape == (count,)
-        assert (np.diff(places) > 0).all()
-        assert places[0] >= 0
-        assert places[-1] < numel
-        lengths = np.diff(edges)
-        assert lengths.max() - lengths.min() <= 1
+        assert (edges[:-1] <= places).all()
+        assert (places < edges[1:]).all()
 
 
 def test_every_place_is_drawn_equally_often():
