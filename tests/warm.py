@@ -7,11 +7,13 @@ from a server that has done so. What it starts itself comes warm, too: torchrun'
 
 It is a child of the process that started it, as any other: with its pid, exit code, streams,
 descriptors, folder, environment, signals and group. What differs: all share the order of sets of
-words, the system shows the server's command line for them, and imports have no effects or costs
-that a test could see. A program starts afresh where it asks for something that is settled when an
-interpreter starts (options, variables like `OMP_NUM_THREADS`), in the hands of another program (a
-shell), and elsewhere than on Linux. Folders may be added to `PYTHONPATH`, also with a
-`sitecustomize`, unless they hide a loaded module.
+words, the system shows the server's command line for them, imports have no effects or costs
+that a test could see, and `gc.get_freeze_count()` stays what it was in the server.
+
+A program starts afresh where it asks for something that is settled when an interpreter starts
+(options, variables like `OMP_NUM_THREADS`), in the hands of another program (a shell), and
+elsewhere than on Linux. Folders may be added to `PYTHONPATH`, also with a `sitecustomize`, unless
+they hide a loaded module.
 
 Frameworks cost five seconds more. Within `programs.with_frameworks()`, programs come from a second
 server that has imported them, too.
@@ -288,6 +290,8 @@ def main(orders: int, libraries: Sequence[str]) -> NoReturn:
         finalizer.atexit = False  # or each program unregisters torch's operators at its end
     gc.collect()
     gc.freeze()
+    # Counting walks through all that is frozen, and each host of `share` asks several times.
+    gc.get_freeze_count = partial(int, gc.get_freeze_count())
     _use_huge_pages()
     line = socket.socket(fileno=orders)
     _detach(line)
