@@ -205,6 +205,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """Reject a line of the support table that its page has no place for. Put the pages of the
     manual first: they take longest, and at the end other workers would have nothing left to do."""
     tiers.mark_second_tier(config, items)
+    tiers.thin_out_grids(config, items)
     items.sort(key=lambda item: item.path.name != "test_docs.py")
     support = None
     for item in items:

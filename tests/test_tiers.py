@@ -1,11 +1,15 @@
 """`make test` and `make test-rest` divide the suite, and the first meets every package."""
 
+import itertools
 import re
 import shlex
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
 
+import grids
 import pytest
 
 import tiers
@@ -100,3 +104,44 @@ def test_the_two_tiers_have_each_test_once():
 def test_continuous_integration_runs_each_tier_once():
     targets = re.findall(r"^(?:exec )?make (test\S*)", (HOUSE / ".ci/run").read_text(), re.M)
     assert targets == ["test", "test-rest"]
+
+
+@pytest.mark.parametrize(
+    ("shape", "count"), [((7,), 7), ((2, 2), 2), ((4, 38), 76), ((3, 2, 8), 18)]
+)
+def test_a_sparse_grid_keeps_a_third_of_the_cases_of_each_value(shape, count, monkeypatch):
+    monkeypatch.setenv("SPARSE_GRIDS", "1")
+    cases = list(itertools.product(*map(range, shape)))
+    kept = grids.covering(cases, tuple)
+    assert len(kept) <= count
+    for axis, length in enumerate(shape):
+        for value in range(length):
+            assert 3 * sum(case[axis] == value for case in kept) >= len(cases) / length
+
+
+@pytest.mark.parametrize(("sparse", "rows"), [("1", ["ace", "bd"]), ("", ["abcde", "abcde"])])
+def test_only_the_columns_of_a_sparse_grid_divide_its_rows(sparse, rows, monkeypatch):
+    monkeypatch.setenv("SPARSE_GRIDS", sparse)
+    assert ["".join(grids.paired_with(size, (4, 5), "abcde")) for size in (4, 5)] == rows
+
+
+def test_every_sparse_grid_is_a_test_with_cases_in_the_second_tier(suite):
+    names = {x.name.partition("[")[0] for x in suite if "[" in x.name and not x.is_first}
+    assert [entry for entry in tiers.read_entries(tiers.GRIDS) if entry not in names] == []
+
+
+@pytest.mark.parametrize(("sparse", "cases"), [("1", "ax ay by"), ("", "ax ay bx by")])
+def test_only_listed_tests_lose_cases_and_none_of_the_first_tier(sparse, cases, monkeypatch):
+    def item(test, values):
+        return SimpleNamespace(
+            nodeid=f"{test}[{values}]",
+            callspec=SimpleNamespace(_idlist=list(values)),
+            get_closest_marker={"second_tier": values != "ay"}.get,
+        )
+
+    monkeypatch.setenv("SPARSE_GRIDS", sparse)
+    listed = tiers.read_entries(tiers.GRIDS)[0]
+    items = [item(test, x) for test in ("other", listed) for x in ("ax", "ay", "bx", "by")]
+    expected = [x.nodeid for x in items[:4]] + [f"{listed}[{x}]" for x in cases.split()]
+    tiers.thin_out_grids(Mock(), items)
+    assert [x.nodeid for x in items] == expected

@@ -1,13 +1,18 @@
-"""Which tests `make test` runs: all fast ones, and the others that first_tier.txt names."""
+"""Which tests `make test` runs, and which cases CI leaves to `make test-all`.
+
+The first tier has all fast tests, and the others that first_tier.txt names.
+"""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import NamedTuple
 
+import grids
 import pytest
 
 LIST = Path(__file__).with_name("first_tier.txt")
+GRIDS = Path(__file__).with_name("sparse_grids.txt")
 
 
 class Collected(NamedTuple):
@@ -21,9 +26,9 @@ class Collected(NamedTuple):
 COLLECTED = pytest.StashKey[list[Collected]]()
 
 
-def read_entries() -> list[str]:
-    """The lines of the list, without comments."""
-    lines = [line.strip() for line in LIST.read_text(encoding="utf-8").splitlines()]
+def read_entries(file: Path = LIST) -> list[str]:
+    """The lines of a list, without comments."""
+    lines = [line.strip() for line in file.read_text(encoding="utf-8").splitlines()]
     return [line for line in lines if line and not line.startswith("#")]
 
 
@@ -45,3 +50,18 @@ def mark_second_tier(config: pytest.Config, items: list[pytest.Item]) -> None:
         if not is_first:
             item.add_marker(pytest.mark.second_tier)
         config.stash[COLLECTED].append(Collected(item.nodeid, is_fast, is_first))
+
+
+def thin_out_grids(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Deselect the second tier's cases that `grids.covering` leaves out of the listed tests."""
+    by_test: dict[str, list[pytest.Item]] = {}
+    for item in items:
+        by_test.setdefault(item.nodeid.partition("[")[0], []).append(item)
+    left_out = []
+    for name in read_entries(GRIDS):
+        cases = by_test.get(name, [])
+        # One id for each mark. The public `params` would take a mark's tuples apart.
+        kept = grids.covering(cases, lambda case: case.callspec._idlist)
+        left_out += [x for x in cases if x not in kept and x.get_closest_marker("second_tier")]
+    config.hook.pytest_deselected(items=left_out)
+    items[:] = [item for item in items if item not in left_out]

@@ -9,6 +9,7 @@ import warnings
 from pathlib import Path
 from typing import Any
 
+import grids
 import pytest
 import torch
 from simulated_accelerator import simulate_accelerator
@@ -132,23 +133,25 @@ def test_on_three_ranks_a_resumed_training_equals_the_whole_one(tmp_path: Path):
 
 # Another number of ranks.
 
+CHANGES = [(3, 2), (2, 3), (2, 1)]
 
-def interrupted(rank: int, size: int, folder: Path) -> list[Any]:
+
+def interrupted(rank: int, size: int, folder: Path, methods: list[Any]) -> list[Any]:
     """What this rank remembers with each method."""
     torch.set_num_threads(1)
     found = []
-    for place, (method, settings) in enumerate(METHODS):
+    for place, (method, settings) in enumerate(methods):
         training = Training(method, settings)
         training.train(folder / str(place), STOP)
         found.append(training.memory)
     return found
 
 
-def gone_on_with(rank: int, size: int, folder: Path) -> list[Any]:
+def gone_on_with(rank: int, size: int, folder: Path, methods: list[Any]) -> list[Any]:
     """What it remembers then, how the model is, and how it ends."""
     torch.set_num_threads(1)
     found = []
-    for place, (method, settings) in enumerate(METHODS):
+    for place, (method, settings) in enumerate(methods):
         training = Training(method, settings, seed=7)
         assert tw.load(folder / str(place), **training.objects).steps == STOP
         found.append((training.remembered(), training.flat, training.train(folder / "unused")))
@@ -157,14 +160,17 @@ def gone_on_with(rank: int, size: int, folder: Path) -> list[Any]:
 
 @pytest.mark.distributed
 @pytest.mark.slow
-@pytest.mark.parametrize(("before", "after"), [(3, 2), (2, 3), (2, 1)])
+@pytest.mark.parametrize(("before", "after"), CHANGES)
 @pytest.mark.support(AREA, "another number of ranks: no part of a gradient is lost", "works")
 def test_on_another_number_of_ranks_memories_keep_their_sum(
     tmp_path: Path, before: int, after: int
 ):
-    first = run_processes(interrupted, before, tmp_path, env=ONE_THREAD)
-    second = run_processes(gone_on_with, after, tmp_path, env=ONE_THREAD)
-    for method, *by_rank in zip(METHODS, *first, *second, strict=True):
+    methods = METHODS
+    if after > 1:  # one rank keeps fewer memories, so that change can't stand for the others
+        methods = grids.paired_with((before, after), CHANGES[:2], METHODS)
+    first = run_processes(interrupted, before, tmp_path, methods, env=ONE_THREAD)
+    second = run_processes(gone_on_with, after, tmp_path, methods, env=ONE_THREAD)
+    for method, *by_rank in zip(methods, *first, *second, strict=True):
         were, (are, begun, ended) = by_rank[:before], zip(*by_rank[before:], strict=True)
         assert begun == (begun[0],) * after, method
         assert ended == (ended[0],) * after, method

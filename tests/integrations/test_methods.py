@@ -11,6 +11,7 @@ import multiprocessing
 import warnings
 from pathlib import Path
 
+import grids
 import pytest
 import torch
 import torch.distributed as dist
@@ -34,6 +35,8 @@ ROWS = [{"x": x, "labels": x.sum().sin()} for x in X]
 RUNNING = [name for name, cls in METHODS.items() if not why_not_in_loops(cls(), 2)]
 DETERMINISTIC = [name for name in RUNNING if METHODS[name].traits.synchronous]
 RESUMED = ["diloco", "sparseloco", "streaming", "topk", "powersgd", "odsgd"]
+NOT_RESUMED = [name for name in RUNNING if name not in RESUMED]
+TRAINERS = ("trainer", "lightning")
 
 
 def line(method):
@@ -228,7 +231,8 @@ def all_gathered(value):
 @pytest.mark.parametrize(
     ("framework", "method"),
     [
-        *itertools.product(("trainer", "lightning"), RUNNING),
+        *itertools.product(TRAINERS, RESUMED),
+        *grids.covering(list(itertools.product(TRAINERS, NOT_RESUMED)), tuple),
         *itertools.product(("accelerate", "fabric", "ddp"), ("diloco", "topk")),
     ],
 )

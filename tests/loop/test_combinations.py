@@ -86,6 +86,10 @@ def draw(number):
     return d
 
 
+def choices_of(number):
+    return [value for key, value in vars(draw(number)).items() if key not in ("number", "traits")]
+
+
 def method_of(d):
     fields = {field.name for field in dataclasses.fields(load_method(d.method))}
     return {key: value for key, value in SMALL.items() if key in fields}
@@ -355,7 +359,10 @@ def judge(d, parts):
 @pytest.mark.slow
 @pytest.mark.distributed
 def test_any_combination_is_right_or_refused(tmp_path):
-    numbers = [*range(SEED, SEED + COUNT), *(() if "COMBINATIONS" in os.environ else RARE)]
+    import grids  # a virtual run takes this file as its script, without the helpers
+
+    drawn = grids.covering(range(SEED, SEED + COUNT), choices_of)
+    numbers = [*drawn, *(() if "COMBINATIONS" in os.environ else RARE)]
     draws, results = [draw(n) for n in dict.fromkeys(numbers)], collections.defaultdict(dict)
     exact = [d for d in draws if d.traits.synchronous and d.change not in ("ranks", "batch")]
     run_all([(d, "first") for d in draws] + [(d, "unbroken") for d in exact], tmp_path, results)
@@ -375,7 +382,7 @@ def test_any_combination_is_right_or_refused(tmp_path):
         pytest.fail(
             f"{len(failures)} of {len(draws)} draws:\n" + "\n".join(failures), pytrace=False
         )
-    assert verdicts["refused"] <= 5 + COUNT // 4
+    assert verdicts["refused"] <= 5 + len(drawn) // 4
 
 
 if __name__ == "__main__":

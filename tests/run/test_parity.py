@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterator
 from typing import Any, NamedTuple, TypeAlias
 
+import grids
 import pytest
 import torch
 
@@ -79,6 +81,8 @@ CASES += [
     if cls.traits.synchronous and name not in _LISTED
 ]  # fmt: skip
 ASYNCHRONOUS = Case("asgd", {})
+SIZES = (4, 5)
+CASES_OF = {size: grids.paired_with(size, SIZES, CASES) for size in SIZES}
 
 
 Result: TypeAlias = tuple[str, int, int, list[Any]]
@@ -111,7 +115,7 @@ def real_programs(rank: int, size: int) -> list[Result]:
     """Every case in turn, by this process as one worker; the servers' digests and tests too."""
     torch.set_num_threads(1)
     results = []
-    for case in [*CASES, ASYNCHRONOUS]:
+    for case in [*CASES_OF[size], ASYNCHRONOUS]:
         job, task, evals = job_of(case, size), case.task(), []
         with connect(deadline=60, num_servers=job.method.num_servers) as comm:
             programs = Programs(job, task, job.plan(task.num_train), evals.append)
@@ -138,19 +142,28 @@ def one_thread() -> Iterator[None]:
     torch.set_num_threads(before)
 
 
-@pytest.fixture(scope="module", params=[4, 5])
-def real(request) -> list[list[Result]]:
+@functools.cache
+def run_group(size: int) -> list[Any]:
+    return run_processes(real_programs, size, deadline=150)
+
+
+def real_results(size: int) -> list[list[Result]]:
     """Results of one group of processes, by rank and case."""
-    results = run_processes(real_programs, request.param, deadline=150)
+    results = run_group(size)
     for result in results:
         assert isinstance(result, list), result
     return results
 
 
 @pytest.mark.distributed
-@pytest.mark.parametrize("case", CASES, ids=lambda case: case.id)
-def test_a_real_run_ends_with_the_bits_bytes_and_messages_of_the_virtual_one(real, case):
-    digests, sent, messages, tests = zip(*(r[CASES.index(case)] for r in real), strict=True)
+@pytest.mark.parametrize(
+    ("size", "case"),
+    [pytest.param(size, case, id=f"{size}-{case.id}") for size in SIZES for case in CASES_OF[size]],
+)
+def test_a_real_run_ends_with_the_bits_bytes_and_messages_of_the_virtual_one(size, case):
+    real = real_results(size)
+    place = CASES_OF[size].index(case)
+    digests, sent, messages, tests = zip(*(r[place] for r in real), strict=True)
     end, expected = virtual(case, len(real))
     assert list(digests) == [end.digest] * len(real)
     assert end.agree
@@ -160,7 +173,9 @@ def test_a_real_run_ends_with_the_bits_bytes_and_messages_of_the_virtual_one(rea
 
 
 @pytest.mark.distributed
-def test_the_asynchronous_server_runs_for_real_and_sees_every_sample(real):
+@pytest.mark.parametrize("size", SIZES)
+def test_the_asynchronous_server_runs_for_real_and_sees_every_sample(size):
+    real = real_results(size)
     tests = real[0][-1][3]  # the server lives in the process of rank 0
     plan = job_of(ASYNCHRONOUS, len(real)).plan(256)
     assert tests[0][0] == 0

@@ -6,6 +6,7 @@ import random
 from dataclasses import dataclass
 from typing import ClassVar
 
+import grids
 import pytest
 import torch
 
@@ -84,10 +85,16 @@ def test_a_method_that_waits_for_nothing_is_reported_not_hung():
     assert "waits for" in details
 
 
+LEARNING = grids.covering(list(METHODS), lambda name: [METHODS[name].traits.kind])
+
+
 @pytest.mark.slow
 @pytest.mark.distributed
 @pytest.mark.parametrize("name", METHODS)
-def test_every_method_of_the_table_keeps_every_promise(name):
+def test_every_method_of_the_table_keeps_every_promise(name, monkeypatch):
+    # This check takes longer than all others, and test_every_method_learns has each method too.
+    if name not in LEARNING:
+        monkeypatch.delitem(CHECKS, "learns two toy tasks")
     settings = {"density": 0.1} if name in ("topk", "gtopk", "oktopk") else {}
     findings = list(check_method(name, settings, real=True))
     assert [f for f in findings if not f.kept] == []
