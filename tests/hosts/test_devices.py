@@ -177,7 +177,7 @@ def test_a_join_avoids_the_first_hosts_card_and_an_idle_one_gets_a_line(
 ):
     cuda = SimpleNamespace(device_count=lambda: 3, memory_reserved=memory.__getitem__)
     monkeypatch.setattr(torch, "get_device_module", lambda: cuda)
-    first = LocalDevices((), ["train.py"], False, list, print)
+    first = LocalDevices((), ["train.py"], False, None, print)
     first.take_own()
     with _cards.one_card(None) as before_the_training:
         assert before_the_training[CUDA] == "5"

@@ -10,6 +10,7 @@ import pytest
 
 from thinwire.hosts._files.bundle import make_bundle
 from thinwire.hosts._files.file_list import FileList
+from thinwire.hosts._share import overlay
 
 
 @pytest.fixture
@@ -129,3 +130,27 @@ def test_a_listing_that_starts_just_as_the_script_ends_is_ended_too(project, mon
     monkeypatch.setattr(subprocess, "Popen", close_and_start)
     files.fill()
     assert not files.listed.is_set()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["delete", "wal"])
+def test_joiners_get_a_database_as_it_was_before_the_script_wrote(listed, project, tmp_path, mode):
+    def execute(file, statements):
+        with contextlib.closing(sqlite3.connect(file)) as connection:
+            connection.executescript(statements)
+            return connection.execute("select * from runs").fetchall()
+
+    def script():
+        for run in (2, 3):
+            execute("runs.db", f"insert into runs values({run})")
+
+    project({})
+    execute("runs.db", f"pragma journal_mode={mode}; create table runs as select 1")
+    files = listed(script, "connect('runs.db')")
+    bundle = files.current(needs_files=True)
+    for file, source in zip(bundle.files, bundle.sources, strict=True):
+        (tmp_path / file.name).write_bytes(source)
+    assert execute(tmp_path / "runs.db", "") == [(1,)]
+    overlay.give_databases(scratch := tmp_path / "scratch", files.reads.databases)
+    local = overlay._Overlay(scratch, [scratch], [], copies_databases=False)
+    assert execute(local.for_reading("runs.db"), "") == [(1,)]

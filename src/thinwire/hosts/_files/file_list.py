@@ -26,7 +26,7 @@ from thinwire._base.printing import say
 from thinwire._base.system.signals import describe_exit
 from thinwire.errors import InputError
 from thinwire.hosts._files.bundle import Bundle, described, make_bundle
-from thinwire.hosts._files.databases import DATABASE
+from thinwire.hosts._files.databases import DATABASE, LOGS
 from thinwire.hosts._files.leftovers import digest_of
 from thinwire.hosts._files.named import named_by
 from thinwire.hosts._files.reads import Reads
@@ -211,9 +211,17 @@ class FileList:
         files: dict[File, Path | bytes] = {}
         room = _MAX_KEPT
         is_new = self.reads.is_new
+        originals = self.reads.databases.contents.copy()
+        later_logs = {path + ending for path in originals for ending in LOGS}
         pairs = zip(bundle.files, bundle.sources, strict=True)
         for file, source in sorted(pairs, key=lambda pair: not pair[0].name.endswith(".py")):
-            if is_new(self.root / file.name):
+            path = self.root / file.name
+            if is_new(path) or str(path) in later_logs:
+                continue
+            if original := originals.get(str(path)):
+                files |= {
+                    described(file.name + x, content): content for x, content in original.items()
+                }
                 continue
             if isinstance(source, Path) and source.suffix in _EDITED and file.size <= room:
                 room -= file.size

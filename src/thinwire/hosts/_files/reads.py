@@ -19,7 +19,7 @@ from typing import Any
 from thinwire._base.system.files import state_folder
 from thinwire._base.system.opened import OpenedFiles
 from thinwire._base.system.processes import files_in_use
-from thinwire.hosts._files.databases import INDEX, LOGS, parse_database
+from thinwire.hosts._files.databases import INDEX, LOGS, Originals, parse_database
 
 _PATH_AT = {
     "open": 0,
@@ -54,9 +54,13 @@ class Reads:
 
     Args:
         root: The working folder. No reading outside it is noted.
+
+    Attributes:
+        databases: Those that were there before the script, as it has found them.
     """
 
     def __init__(self, root: Path):
+        self.databases = Originals()
         self._root = root
         self._prefix = os.path.join(root, "")
         self._pid = os.getpid()
@@ -193,6 +197,8 @@ class Reads:
         if not file:
             return
         path = os.path.abspath(file)
+        if os.getpid() == self._pid and not self.is_new(Path(path)):
+            self.databases.keep(path)
         for name in (path, *(path + ending for ending in LOGS)):
             if not os.path.lexists(name):
                 self._made.add(name)

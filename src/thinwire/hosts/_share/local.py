@@ -11,6 +11,7 @@ from thinwire._base import log
 from thinwire._base.printing import say
 from thinwire.hosts._cards import VISIBLE, Device, claim_card, hide_gpus_if_on_cpu, visible_card
 from thinwire.hosts._files.listing import counted
+from thinwire.hosts._files.reads import Reads
 from thinwire.hosts._meeting.lobby import Lobby
 from thinwire.hosts._share.baseline import Baseline
 from thinwire.hosts._share.quiet import fix_variables
@@ -38,7 +39,7 @@ class LocalDevices:
         devices: Those of `--devices`, the script's first. Empty without that option.
         command: The program of this process, and its arguments.
         coded: Whether the hosts compute coded parts.
-        made: Gives the files and folders that the script has made before its training.
+        reads: What the script has made and opened before its training.
         on_failure: Called in any thread with the name of a joiner that has failed for good.
     """
 
@@ -47,14 +48,14 @@ class LocalDevices:
         devices: Sequence[Device],
         command: Sequence[str],
         coded: bool,
-        made: Callable[[], list[str]],
+        reads: Reads,
         on_failure: Callable[[str], None],
     ):
         self._on_failure = on_failure
         self._devices = devices
         self._command = list(command)
         self._coded = coded
-        self._made = made
+        self._reads = reads
         self._environment = dict(os.environ)
         self._claims: list[BinaryIO] = []
         self._joiners: LocalJoiners | None = None
@@ -77,7 +78,7 @@ class LocalDevices:
                     self._environment,
                     self._command,
                     self._coded,
-                    self._made,
+                    self._reads,
                     self._on_failure,
                 )
             self._claim([device.card for device in self._devices if device.card is not None])

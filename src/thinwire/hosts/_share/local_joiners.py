@@ -21,6 +21,7 @@ from thinwire._base.printing import say
 from thinwire._base.system.signals import describe_exit
 from thinwire._version import __version__
 from thinwire.hosts._cards import Device
+from thinwire.hosts._files.reads import Reads
 from thinwire.hosts._meeting.lobby import Lobby
 from thinwire.hosts._messages import Hello
 from thinwire.hosts._ranks.ranks import memory_hint, reads_utf8
@@ -28,6 +29,7 @@ from thinwire.hosts._share.answers import Answers
 from thinwire.hosts._share.disk import DiskAllowance
 from thinwire.hosts._share.helper import CONNECTED, OUTCOME, RELEASED, Assignment, Outcome
 from thinwire.hosts._share.helping import ONLY_RANK, OUTPUT, Restarts, Script
+from thinwire.hosts._share.overlay import give_databases
 from thinwire.share._memory import heap
 from thinwire.share._memory.partner import Lender, describe_fallback
 
@@ -57,14 +59,14 @@ class LocalJoiners:
         environment: Mapping[str, str],
         command: Sequence[str],
         coded: bool,
-        made: Callable[[], list[str]],
+        reads: Reads,
         on_failure: Callable[[str], None],
     ):
         self._devices = devices
         self._environment = environment
         self._command = list(command)
         self._coded = coded
-        self._made = made
+        self._reads = reads
         self._on_failure = on_failure
         self._folder = Path.cwd()
         self._answers = Answers()
@@ -98,7 +100,7 @@ class LocalJoiners:
                 variables |= ONLY_RANK
                 variables.pop("TORCHELASTIC_USE_AGENT_STORE", None)  # that is the first host's
             joiner = _LocalJoiner(
-                assignment, variables, self._folder, lender, self._made, self._on_failure
+                assignment, variables, self._folder, lender, self._reads, self._on_failure
             )
             self._joiners.append(joiner)
 
@@ -128,7 +130,7 @@ class _LocalJoiner:
         variables: The process's environment.
         folder: Its working folder.
         lender: Gives each of its processes shared memory.
-        made: See `LocalDevices`.
+        reads: See `LocalDevices`.
         on_failure: Called with the joiner's name once it has failed for good.
     """
 
@@ -138,14 +140,14 @@ class _LocalJoiner:
         variables: Mapping[str, str],
         folder: Path,
         lender: Lender | None,
-        made: Callable[[], list[str]],
+        reads: Reads,
         on_failure: Callable[[str], None],
     ):
         self._assignment = assignment
         self._variables = variables
         self._folder = folder
         self._lender = lender
-        self._made = made
+        self._reads = reads
         self._on_failure = on_failure
         self._lock = threading.Lock()
         self._stopped = threading.Event()
@@ -202,6 +204,7 @@ class _LocalJoiner:
                 return None
             script = self._script or self._new_script()
             self._script = script
+            give_databases(script.notes, self._reads.databases)
             (script.notes / RELEASED).touch()
 
         def write(pipe: IO[bytes]) -> None:
@@ -240,7 +243,7 @@ class _LocalJoiner:
             # Many scripts refuse an output folder that exists. Hiding what the first host has made
             # isn't the first choice, since the joiner would then download and prepare data again.
             self._assignment = msgspec.structs.replace(
-                assignment, imports_only=False, hidden=self._made(), is_second_try=True
+                assignment, imports_only=False, hidden=self._reads.made(), is_second_try=True
             )
         else:
             lines = (script.notes / OUTPUT).read_text("utf-8", "replace").splitlines()

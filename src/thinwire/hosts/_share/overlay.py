@@ -29,7 +29,7 @@ from thinwire._base.patches import Row, register
 from thinwire._base.patching import patch
 from thinwire._base.system.confining import DEVICE_FOLDERS, write_only_in
 from thinwire._base.system.names import extended_path, openable_path
-from thinwire.hosts._files.databases import LOGS, database_uri, parse_database
+from thinwire.hosts._files.databases import LOGS, Originals, database_uri, parse_database
 from thinwire.hosts._share.disk import DiskAllowance, size_of
 
 Plain = Callable[..., Any]
@@ -69,6 +69,22 @@ def leave_files_alone(scratch: Path, hidden: Iterable[str], copies_databases: bo
     for place, names, around in _CHANGES:
         apply = functools.partial(_apply, place, names, around, overlay)
         when_imported(place.partition(":")[0], apply)
+
+
+def give_databases(scratch: Path, originals: Originals) -> None:
+    """From outside, have the process with this private folder find the databases as they were."""
+    for path, contents in originals.contents.items():
+        private = _private_place(scratch, path)
+        if not os.path.exists(private):  # or one of the script's imports has opened it already
+            os.makedirs(os.path.dirname(private), exist_ok=True)
+            for ending, content in contents.items():
+                Path(private + ending).write_bytes(content)
+
+
+def _private_place(scratch: Path, absolute: str) -> str:
+    drive, rest = os.path.splitdrive(absolute)
+    drive = drive.strip("\\/:?").replace(":", "")
+    return openable_path(os.path.join(scratch, "upper", drive, rest.lstrip("\\/")))
 
 
 def _folder_for_kernels() -> Path | None:
@@ -115,7 +131,7 @@ class _Overlay:
         self.own = own
         self.removed: set[str] = set()
         self.copies_databases = copies_databases
-        self._upper = os.path.join(scratch, "upper")
+        self._scratch = scratch
         self._allowance = DiskAllowance(scratch)
         direct = [os.path.normcase(os.path.join(x, "")) for x in (*own, *map(extended_path, own))]
         self._direct = (*direct, *DEVICE_FOLDERS)
@@ -129,9 +145,7 @@ class _Overlay:
         if os.path.normcase(os.path.join(absolute, "")).startswith(self._direct):
             openable = openable_path(absolute)
             return None if openable == absolute else openable
-        drive, rest = os.path.splitdrive(absolute)
-        drive = drive.strip("\\/:?").replace(":", "")
-        return openable_path(os.path.join(self._upper, drive, rest.lstrip("\\/")))
+        return _private_place(self._scratch, absolute)
 
     def is_real(self, path: Any) -> bool:
         """Whether a path leads to one of the first host's files, of which there is no copy."""

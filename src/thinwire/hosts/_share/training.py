@@ -127,7 +127,7 @@ class Training:
             request.devices,
             request.command,
             request.coded,
-            self._files.reads.made,
+            self._files.reads,
             self._on_local_failure,
         )
         # With three devices and --hosts 2, either local joiner ends the wait.
