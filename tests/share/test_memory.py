@@ -4,6 +4,7 @@ import gc
 import random
 import socket
 import threading
+import weakref
 
 import pytest
 import torch
@@ -224,3 +225,21 @@ def test_joiners_share_the_first_hosts_link_unless_their_frames_show_that_it_has
 
     assert shares([1.0, 2.0]) == [5e6, 5e6]
     assert shares([1.0, 1.0]) == [1e7, 1e7]
+
+
+def test_a_dead_joiners_memory_is_freed_although_its_link_is_still_held(hosts):
+    post(hosts.joiner, torch.ones(QUARTER))
+    frame = hosts.first.receive(60)
+    joiner = partner.expected[hosts.handles.token]
+    kept = [weakref.ref(x) for x in (joiner._region, *joiner._segments.values())]
+    partner.forget(hosts.handles)
+    assert [reference() is None for reference in kept] == [True, False]
+    del frame
+    assert kept[1]() is None
+
+
+def test_a_heap_leaves_half_of_the_free_memory(monkeypatch):
+    monkeypatch.setattr(heap, "memory_facts", lambda: (100 * BOUND, BOUND))
+    own = heap.Heap(heap.new_region())
+    assert own.allocate(BOUND * 3 // 4) is None
+    assert own.allocate(BOUND // 4) is not None

@@ -59,7 +59,7 @@ class Region:
             memory = _section(key, size)
         else:
             key = str(self.size)
-            if kind.LINUX:  # a shortage is an error here, and would be a SIGBUS at the first write
+            if kind.LINUX:  # so that the system counts these pages as taken from now on
                 os.posix_fallocate(self._descriptor(), self.size, size)
             memory = self.map(key, size)
         self.size += size

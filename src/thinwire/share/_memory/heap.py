@@ -152,6 +152,8 @@ class Heap:
     def _grow(self, needed: int, is_slot: bool) -> bool:
         needed += -needed % GRANULE
         room = self._bound + (_RESERVE if is_slot else 0) - self.size
+        if not is_slot:  # Linux refuses no `memfd`, and kills a process when the memory runs out
+            room = min(room, memory_facts()[1] // 2)
         room -= room % GRANULE
         if needed > room:
             return False

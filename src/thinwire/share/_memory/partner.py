@@ -49,7 +49,7 @@ class Partner:
         self.token = token
         self.heap = heap
         self.problem = ""
-        self._region = region
+        self._region: Region | None = region
         self._segments: dict[str, Segment] = {}
         self._numbers = itertools.count()
         self._lent: dict[int, object] = {}
@@ -86,13 +86,21 @@ class Partner:
 
     def borrow(self, number: int, place: Place) -> Any:
         """A block of the other process as a NumPy array. Raises an OSError or a ValueError."""
-        if place.key not in self._segments:
-            memory = self._region.map(place.key, place.segment_size)
-            self._segments[place.key] = Segment(place.key, memory)
-        block = self._segments[place.key].block(place.start, place.size)
+        segments = self._segments  # first, since another thread may call `release`
+        if (region := self._region) is None:
+            raise OSError("its process has ended")
+        if place.key not in segments:
+            segments[place.key] = Segment(place.key, region.map(place.key, place.segment_size))
+        block = segments[place.key].block(place.start, place.size)
         self._borrowed[number] = block
         weakref.finalize(block, self._returned.append, number).atexit = False
         return block
+
+    def release(self) -> None:
+        """The other process has ended. Its memory is freed with the last block that is in use."""
+        self.keep_only(())
+        self._region = None
+        self._segments = {}
 
     def held(self) -> list[int]:
         """The loans that this process still uses."""
@@ -131,4 +139,4 @@ def describe_fallback(name: str, problem: str) -> str:
 def forget(handles: Handles) -> None:
     """A joiner's process has ended, so it reads nothing any more."""
     if partner := expected.pop(handles.token, None):
-        partner.keep_only(())
+        partner.release()
