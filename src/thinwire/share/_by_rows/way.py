@@ -224,7 +224,7 @@ class ByRows:
         tally = record.tally
         work = sum(tally.works.values())
         for host, part in tally.works.items():
-            backward.works[host] += part
+            backward.works[host] += workload.seconds_alone(part)
         ended = EndedPass(
             kind=workload.serial,
             work=work,

@@ -89,7 +89,7 @@ class BackwardPass:
         wanted: The only tensors whose gradients the script asks for. None if it fills `.grad`.
         is_double: Whether the script will differentiate the gradient.
         loss: A copy of the loss, if that is a single number.
-        works: The work that each host has done for it.
+        works: The work that each host has done for it, in the first host's seconds.
         passes: The parts of it that the timeline can time.
     """
 

@@ -12,7 +12,7 @@ import statistics
 import weakref
 from collections import Counter, deque
 from collections.abc import Hashable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
 
 from thinwire._base import log
@@ -69,6 +69,13 @@ _MOST_DOUBLINGS = 3
 _LONGEST_BEHIND = 600.0
 """The most seconds for which a joiner's copy rests, after it has fallen behind again and again."""
 
+_STAGE = 16
+_LONGER = 2.0
+"""A rest ends early once most of so many steps take so many times as long as when it began."""
+
+_SHORTEST_STEP = 0.002
+"""Shorter steps count as so many seconds in that comparison. Their times are mostly noise."""
+
 _WARM_UP = 4
 """Steps that are watched before a rest ends, so that the ways know the script's present habits."""
 
@@ -110,11 +117,13 @@ class Rest:
         state: The state of those steps.
         until: The number of the run's steps at which it ends.
         joiners: If given, the rest also ends as soon as a joiner comes or goes.
+        step_seconds: The usual time of a step when it began. Far longer steps end it early.
     """
 
     state: StepState
     until: float
     joiners: Sequence[Peer] | None = None
+    step_seconds: float = math.inf
 
 
 _NO_REST = Rest(StepState.OBSERVED, 0)
@@ -224,6 +233,8 @@ class Scheduler:
         self._num_failed = 0
         self._behind: weakref.WeakKeyDictionary[object, _Behind] = weakref.WeakKeyDictionary()
         self._last_state: StepState | None = None
+        self._step_ends: deque[float] = deque(maxlen=_STAGE + 1)
+        self._resting: weakref.WeakKeyDictionary[Agenda, None] = weakref.WeakKeyDictionary()
 
     # Before a pass.
 
@@ -350,7 +361,9 @@ class Scheduler:
             length = max(length, self._rest_after_failure(steps_lost))
         agenda.num_rests += 1
         agenda.balances.clear()
-        agenda.rest = Rest(state, self._clock.passes + length, list(self._joiners.values()))
+        joiners = list(self._joiners.values())
+        agenda.rest = Rest(state, self._clock.passes + length, joiners, self._usual_step())
+        self._resting[agenda] = None
         self._log(f"a rest of {length} steps, after an attempt that has lost {steps_lost:.2g}")
         self.note(state)
 
@@ -376,6 +389,10 @@ class Scheduler:
             self._log(f"{state.value} ({self._describe_times()})")
         self._state = None
         self._clock.passes += 1
+        if self._joiners:
+            self._step_ends.append(_time.now())
+            if self._clock.passes % (_STAGE // 2) == 0:
+                self._shorten_outdated_rests()
 
     # What else has happened.
 
@@ -443,7 +460,7 @@ class Scheduler:
         """Keep all of the next steps on the first host."""
         self.is_slower |= state is StepState.SLOWER
         if self._clock.passes + num_steps > self._rest.until:
-            self._rest = Rest(state, self._clock.passes + num_steps)
+            self._rest = Rest(state, self._clock.passes + num_steps, None, self._usual_step())
 
     def _log(self, text: str) -> None:
         log.note(f"step {self._clock.passes + 1}: {text}")
@@ -461,6 +478,29 @@ class Scheduler:
         self._num_failed = 0
         self.is_in_doubt = False
         self._judged.clear()
+
+    def _usual_step(self) -> float:
+        """The seconds from step to step, watched or not. A median leaves out an evaluation."""
+        seconds = [later - earlier for earlier, later in itertools.pairwise(self._step_ends)]
+        return max(_SHORTEST_STEP, statistics.median(seconds or [0.0]))
+
+    def _shorten_outdated_rests(self) -> None:
+        """Sharing may pay once steps are longer, as after a script has unfrozen its backbone."""
+        seconds = self._usual_step()
+        until = self._clock.passes + _WARM_UP  # in which the first host is timed anew
+
+        def is_outdated(rest: Rest) -> bool:
+            return rest.until > until and seconds > _LONGER * rest.step_seconds
+
+        reason = f"steps now take {format_time(seconds)}"
+        for agenda in [x for x in self._resting if is_outdated(x.rest)]:
+            self._log(f"a rest ends early, since {reason}")
+            agenda.rest = replace(agenda.rest, until=until)
+            agenda.num_rests = 0
+            self._num_failed = 0
+        if self._rest.state is StepState.SLOWER and is_outdated(self._rest):
+            self._wake(reason)
+            self.stay_alone(StepState.TIMED, _WARM_UP)
 
     def _holds(self, rest: Rest) -> bool:
         if rest.until <= self._clock.passes:

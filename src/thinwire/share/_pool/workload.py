@@ -212,6 +212,10 @@ class Workload:
                 others.expect_change()
         raise NewGraphError("its operations change from pass to pass")
 
+    def seconds_alone(self, work: float) -> float:
+        """The first host's time for some work. Unlike work, that can be added up across models."""
+        return work * (self.speeds.pace or 1e-12)  # a model that was never timed counts for little
+
     def count_whole(self) -> None:
         """Count the present step, which is undivided."""
         self._scheduler.note_step_of(self._agenda, is_divided=False)

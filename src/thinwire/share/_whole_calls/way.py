@@ -311,7 +311,7 @@ class WholeCalls:
         record.strategy = None
         host = self._pool.name
         if strategy is None:  # a second pass through one call
-            backward.works[host] += record.work
+            backward.works[host] += self.workload.seconds_alone(record.work)
             return
         handed = strategy.handed
         if handed and handed.grad_outputs is not None:
@@ -332,7 +332,7 @@ class WholeCalls:
             self._writes.watch(handed.state)
         strategy.close()
         self._memory.after_backward(record.device)
-        backward.works[host] += record.work
+        backward.works[host] += self.workload.seconds_alone(record.work)
         self._time(record, strategy, backward)
 
     def _hand_over(
