@@ -6,6 +6,9 @@ from thinwire._base import log
 from thinwire._base.log.quoting import chain_of
 from thinwire._base.observing import one_line
 
+SEPARATE_STAGES = "One script for each stage of the training would help"
+"""The advice for a later stage. A joiner stops at the first one, and builds nothing more."""
+
 
 class UndividableError(Exception):
     """Why work stays on the first host, and what would help."""

@@ -40,12 +40,16 @@ class Tolerance:
 class Reference:
     """A batch that the first host has computed, by which joiners' outputs are built and judged.
 
+    Args:
+        is_generated: Whether its predictions are generated tokens.
+
     Attributes:
         size: The bytes of its output.
     """
 
-    def __init__(self, inputs: Any, output: Output):
+    def __init__(self, inputs: Any, output: Output, is_generated: bool = False):
         self.inputs = inputs
+        self._is_generated = is_generated
         self._forms = Forms()
         self._forms.learn(output)
         tensors = tensors_of(output)
@@ -80,11 +84,30 @@ class Reference:
         """The name of what differs in a joiner's output for the same batch. Empty if nothing."""
         names = ("the loss", "the predictions", "the labels")
         for name, own, other in zip(names, self._output, output, strict=True):
+            if self._is_generated and tolerance.flipped and name == "the predictions":
+                own, other = _until_first_flips(own, other)
             pairs = list(zip(leaves_of(own), leaves_of(other), strict=False))
             is_close = all(_is_close(a, b, tolerance) for a, b in pairs)
             if not is_close or len(leaves_of(own)) != len(leaves_of(other)):
                 return name
         return ""
+
+
+def _until_first_flips(own: Any, other: Any) -> tuple[Any, Any]:
+    """Each text up to its first differing token, after which the rest and the length differ too."""
+    are_texts = all(
+        isinstance(x, torch.Tensor) and x.ndim == 2 and not x.is_floating_point()
+        for x in (own, other)
+    )
+    if not are_texts or len(own) != len(other):
+        return own, other
+    length = min(own.shape[1], other.shape[1])
+    own_start, other_start = (x[:, :length].cpu() for x in (own, other))
+    flips = (own_start != other_start).long()
+    if not flips.any():
+        return own, other
+    is_compared = flips.cumsum(1) == flips
+    return own_start[is_compared], other_start[is_compared]
 
 
 def _is_close(own: Any, other: Any, tolerance: Tolerance) -> bool:

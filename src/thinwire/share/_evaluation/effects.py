@@ -23,7 +23,7 @@ from torch import nn
 
 from thinwire._base.patching import patch, this_thread
 from thinwire._base.torch_internals import version
-from thinwire.share._errors import UndividableError
+from thinwire.share._errors import SEPARATE_STAGES, UndividableError
 from thinwire.share._script.globals import is_of_script, methods_of
 from thinwire.share._script.marks import MAX_ITEMS, Items, Path, name_of
 from thinwire.share._script.random import generator_digests
@@ -77,7 +77,9 @@ class Effects:
         self._num_writes = count_writes(self.state)
         self._changes_between = True
         if self.state.structure != structure:
-            raise UndividableError("its layers have changed since the training began")
+            raise UndividableError(
+                "its layers have changed since the training began", SEPARATE_STAGES
+            )
         if self.state.hooked:
             name = self.state.hooked[0] or "it"
             raise UndividableError(f"the script's hook on {name} would see only some batches")

@@ -260,9 +260,12 @@ class Joiners:
             return self._dismiss(evaluator, f"it has sent {error}")
         tolerance = Tolerance.of(self._epsilon, pool.has_other_device(evaluator.peer))
         if what := self._reference.mismatch(output, tolerance):
+            advice = "Both machines need the same code, packages and model"
+            if tolerance.flipped and what == "the predictions":
+                advice = "Its GPU's rounding may be enough for that, and float32 would then help"
             reason = (
                 f"it fails the check against {pool.name}, since they differ in {what} of the same "
-                "batch. Both machines need the same code, packages and model"
+                f"batch. {advice}"
             )
             return self._dismiss(evaluator, reason)
         evaluator.is_checked = True

@@ -133,6 +133,8 @@ class SharedLoop:
             elif self._pool.poll():
                 if obstacle := obstacle_in_torch(FOR_SHARING):
                     raise obstacle
+                if not any(param.requires_grad for param in trainer.model.parameters()):
+                    raise UndividableError("all its weights are frozen, as by `disable_adapter()`")
                 self._unmarked = Unmarked(trainer)
                 copy = detached(inputs)  # the step may change its inputs
         if copy is None:
@@ -156,7 +158,9 @@ class SharedLoop:
                 is_wrapped=model is not trainer.model,
                 autocast=torch.get_autocast_dtype(device_type) if has_autocast else None,
             )
-            reference = Reference(copy, output)
+            reference = Reference(
+                copy, output, getattr(trainer.args, "predict_with_generate", False)
+            )
             pasts = self._experience.joiners
             self._joiners = Joiners(trainer, self._replicas, task, reference, pasts)
         return output

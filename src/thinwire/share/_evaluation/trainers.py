@@ -62,6 +62,9 @@ class Evaluations:
         trained = self._trained.get(id(trainer))
         if trained is None or trained.thread != this_thread() or self._is_running:
             return run(dataloader)
+        pool = trained.replicas.pool
+        if trainer.is_in_train:  # a callback's `model.train()` would hide it from the next step
+            pool.scheduler.note_evaluation()
         # Another kind of loader may reuse its buffers, so it can't be read ahead.
         if not isinstance(dataloader, DataLoader) or not _is_as_trained(trainer, trained):
             return run(dataloader)
@@ -79,10 +82,9 @@ def _dtypes_of(trainer: Any) -> set[torch.dtype]:
 
 
 def _is_as_trained(trainer: Any, trained: _Trained) -> bool:
-    """Joiners follow the weights that are trained, and keep the types in which they loaded them."""
+    """Joiners keep the types in which they have loaded the weights."""
     args = trainer.args
     types = {torch.float16: args.fp16_full_eval, torch.bfloat16: args.bf16_full_eval}
     if not trainer.is_in_train and any(x and trained.dtypes != {t} for t, x in types.items()):
         return False
-    has_trained = any(param.requires_grad for param in trainer.model.parameters())
-    return has_trained and _dtypes_of(trainer) == trained.dtypes
+    return _dtypes_of(trainer) == trained.dtypes

@@ -17,6 +17,7 @@ from thinwire._base import log
 from thinwire._base.observing import one_line
 from thinwire.share import _time
 from thinwire.share._errors import (
+    SEPARATE_STAGES,
     InconclusiveError,
     NotFiniteError,
     SurpriseError,
@@ -243,7 +244,18 @@ class Session:
             modules = [trainer.model] if trainer is not None and fits else []
         if not modules:
             text = "the script builds no such model there before its first training pass"
-            return Failed(cause="model", text=text), []
+            if offer.has_new_layers:
+                text = "its layers have changed, and a joiner has only those of the first step"
+            elif trainer is not None:
+                text = "a joiner has only the script's first Trainer, whose model has other layers"
+            is_later_stage = offer.has_new_layers or offer.model > 0
+            return Failed(cause="model", text=text, advice=SEPARATE_STAGES * is_later_stage), []
+        if trainer is not None and type(trainer).__name__ != offer.trainer_class:
+            text = (
+                f"it is trained by {offer.trainer_class}, and a joiner has only the script's first "
+                f"Trainer, of the class {type(trainer).__name__}"
+            )
+            return Failed(cause="model", text=text, advice=SEPARATE_STAGES), []
         taken = {id(unwrapped(worker.model)) for worker in self._workers.values()}
         free = [x for x in modules if offer.in_trainer or id(unwrapped(x)) not in taken]
         if not free:  # another fold, while the script keeps the earlier ones

@@ -20,8 +20,15 @@ from thinwire.share._errors import SurpriseError, log_error
 from thinwire.share._joiner.exchange import Answer, EffectsError, Exchange
 from thinwire.share._memory.copies import lock_pages
 from thinwire.share._script.devices import finished
-from thinwire.share._script.following import Changes, apply_changes, set_statistics
-from thinwire.share._script.marks import Path, name_of
+from thinwire.share._script.following import (
+    Changes,
+    apply_changes,
+    hide_if_outdated,
+    set_statistics,
+)
+from thinwire.share._script.marks import Items, Path, name_of
+from thinwire.share._script.placeholders import refusing_placeholders, unfollowed
+from thinwire.share._script.reading import HOOKS
 from thinwire.share._script.state import State
 from thinwire.share._script.trainers import trainer_state
 from thinwire.share._script.trees import detached, load, map_tensors, tensors_of
@@ -98,6 +105,8 @@ class Worker:
         self._gradients: dict[int, tuple[int, GradientStream]] = {}
         self._given: dict[int, list[torch.Tensor]] = {}  # each group's checksums
         self._after: list[torch.Tensor] = []  # those after the present task's pass
+        self._outdated: dict[Path, None] = {}  # what has changed on the first host, unsent
+        self._own_lists: set[Path] = set()  # which each host's pass fills for itself
         self._is_stale = True
         self._broken: Exception | None = None
         self._may_overlap: bool | None = None
@@ -157,8 +166,14 @@ class Worker:
 
     def _advance(self, number: int, stages: Stages, value: Any, exchange: Exchange) -> Answer:
         self.exchange = exchange
+        if hooked := [path for path in self._outdated if path[-1] == HOOKS]:
+            raise unfollowed(f"the hooks of {name_of(hooked[0][:-1]) or 'the model'}")
         try:
-            with guarding_arrays(self.state), guarding_consumables(self.state):
+            with (
+                refusing_placeholders(list(map(name_of, self._outdated))),
+                guarding_arrays(self.state),
+                guarding_consumables(self.state),
+            ):
                 answer = stages.send(value)
         except StopIteration as end:
             return end.value
@@ -307,7 +322,12 @@ class Worker:
 
     def _apply(self, changes: Changes, full_bucket: int | None) -> None:
         apply_changes(self.state, changes)
-        if changes.values or changes.blocks or changes.trained is not None:
+        for path in self._outdated.keys() & {*changes.values, *changes.unsent}:
+            del self._outdated[path]
+        for path, unsent in changes.unsent.items():
+            if path not in self._own_lists and hide_if_outdated(self.state, path, unsent):
+                self._outdated[path] = None
+        if changes.values or changes.unsent or changes.blocks or changes.trained is not None:
             self.read_state()
         if changes.statistics is not None:
             set_statistics(self.state, changes.statistics)
@@ -367,5 +387,8 @@ class Worker:
             torch.compiler.set_stance("force_eager"),
         ):
             task.rehearse(self)
+        before = self.state
         self.read_state()
+        changes = before.changes(self.state)
+        self._own_lists = {path for path, mark in changes.items() if isinstance(mark, Items)}
         self.clear_gradients()

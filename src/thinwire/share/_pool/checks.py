@@ -34,7 +34,6 @@ from thinwire.share._pool.replicas import PATIENCE, Replica, Replicas
 from thinwire.share._pool.scheduler import Agenda
 from thinwire.share._pool.standing import Standing
 from thinwire.share._script.devices import finished
-from thinwire.share._script.marks import name_of
 from thinwire.share._script.random import Generators
 from thinwire.share._script.state import State
 from thinwire.share._script.trees import dump
@@ -427,7 +426,6 @@ class Checks:
         standing.num_brief = 0
         standing.is_passed = standing.has_ever_passed = True
         standing.steps.clear()
-        self._replicas.history.unfollowed = None
         if not self._speeds.pace:  # a card's events are read only later
             self._speeds.note_own(check.work, expected.seconds)
         usual = self._speeds.pace * check.work
@@ -463,12 +461,7 @@ class Checks:
         reason = f"it fails the check against {first}, since {problem}"
         reason += _describe_steps(replica, standing.steps)
         advice = "Both machines need the same code, packages and model"
-        if path := self._replicas.history.unfollowed:
-            advice = (
-                f"The script has changed {name_of(path)}, which joiners can't follow. A number or "
-                "a tensor in an attribute of the model would help"
-            )
-        elif standing.has_ever_passed:
+        if standing.has_ever_passed:
             advice = (
                 "It has passed before, so the gradient reads something that has since changed on "
                 "one machine only. Keeping that in an attribute of the model would help"

@@ -89,7 +89,10 @@ class Pending:
             log.survived(f"reading an answer of {peer.name}", error)
             reply = Failed(cause="error", text=f"it has sent {error}")
         if isinstance(reply, Failed) and reply.cause == "undividable":
-            raise SurpriseError(printable(reply.text, lines=False))
+            reason = printable(reply.text, lines=False)
+            if reply.advice:  # the check that follows may take a micro-batch that doesn't show it
+                pool.say_once(f"{pool.name} repeats a step of {self.replicas.name} alone: {reason}")
+            raise SurpriseError(reason)
         if reply is not None:
             self.replicas.note_failure(self.replica, reply, self.rows)
             return

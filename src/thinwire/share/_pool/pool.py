@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import time
+import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Mapping
 from typing import Any
@@ -55,6 +56,7 @@ class Pool:
         failed: The names of the joiners that have failed for good. Any thread may add to it.
         scaler: The script's GradScaler, if the present pass has one.
         models_gone: The numbers of the models that the script has let go.
+        first_structures: The structure with which each model has begun to train.
         uplink: The first host's own link, which all remote joiners share.
         reasons: Why models train alone, as far as the user has been told.
     """
@@ -80,6 +82,7 @@ class Pool:
         self.has_begun = False
         self.scaler: Any = None
         self.histories: dict[str, History] = {}
+        self.first_structures: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
         self.piece_numbers = itertools.count()
         self.models_gone: list[int] = []
         self.reasons = Reasons(name, self.say)
@@ -225,7 +228,7 @@ class Pool:
         self.awaited.discard(peer)
         self._silences[peer.name].since = peer.link.heard  # so that its return is told
         peer.gone = peer.gone or "it has connected again"
-        peer.link.close()
+        peer.close()
         self._earlier_traffic += peer.link.bytes_sent + peer.link.bytes_received
 
     def _tell_silence(self, peer: Peer) -> None:

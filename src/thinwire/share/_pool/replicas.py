@@ -103,6 +103,8 @@ class Replicas:
         self.is_exact = True
         self.holder: Callable[[], Callable[[], bool] | None] = lambda: None
         self._number = next(_numbers)
+        self._trainer_class = type(state.roots["<trainer>"]).__name__ if self.in_trainer else ""
+        self._first_structure = pool.first_structures.setdefault(state.roots[""], self.structure)
         self._replicas: dict[Peer, Replica] = {}
         self._layout: list[object] = []
         self._updated_at = 0
@@ -112,6 +114,10 @@ class Replicas:
     def offer(self) -> list[Replica]:
         """Offer the model to new joiners. Returns all copies that aren't refused."""
         pool = self.pool
+        if self.in_trainer and self.history.last_trainer != self._number:
+            # A joiner has one model for all Trainers, and another one has changed it meanwhile.
+            self.history.last_trainer = self._number
+            self._replicas = {peer: x for peer, x in self._replicas.items() if x.is_refused}
         self._replicas = {peer: x for peer, x in self._replicas.items() if not peer.gone}
         for peer in pool.peers.values():
             if peer not in self._replicas:
@@ -120,6 +126,8 @@ class Replicas:
                     structure=self.structure,
                     in_trainer=self.in_trainer,
                     gone=pool.models_gone[-64:],
+                    trainer_class=self._trainer_class,
+                    has_new_layers=self.structure != self._first_structure,
                 )
                 self._replicas[peer] = Replica(peer, peer.ask(offer, [], MAX_DIGESTS, Accepted))
         return [replica for replica in self._replicas.values() if not replica.is_refused]
@@ -400,7 +408,8 @@ class Replicas:
     def _read_answer(self, replica: Replica, state: State) -> None:
         reply = replica.offer.reply
         if not isinstance(reply, Accepted):
-            self.refuse(replica, getattr(reply, "text", "it has not accepted the model"))
+            reason = getattr(reply, "text", "it has not accepted the model")
+            self.refuse(replica, reason, getattr(reply, "advice", ""))
             return
         self.pool.journal.devices[replica.peer.name] = printable(reply.device[:80], lines=False)
         replica.is_exact_always = replica.peer.is_local and self._exact_feed is not None

@@ -28,6 +28,7 @@ class FlatAttributes:
 
     Attributes:
         tables: The ids of the flat dicts.
+        identities: Those dicts' entries for `Reading.identities`.
         contents: The items of each flat list.
     """
 
@@ -35,6 +36,7 @@ class FlatAttributes:
         self.paths = paths
         self.marks: dict[Path, Any] = {}
         self.tables: set[int] = set()
+        self.identities: dict[Path, object] = {}
         self.contents: dict[Path, list[Any]] = {}
         self._are_flat = [self._add(*pair, seen) for pair in zip(paths, values, strict=True)]
         self._are_others = [not is_flat for is_flat in self._are_flat]
@@ -80,6 +82,7 @@ class FlatAttributes:
             if id(value) in seen or id(value) in self.tables:
                 return False
             self.tables.add(id(value))
+            self.identities[path] = dict
             self.marks.update(((*path, key), item) for key, item in value.items())
             return True
         self.marks[path] = Items(value)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 import operator
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -14,8 +15,10 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
+from thinwire._base import log
 from thinwire.share._errors import MalformedError, UndividableError
 from thinwire.share._script.consumables import Consumable, is_consumable
+from thinwire.share._script.fingerprints import CONTAINERS, fingerprint_of, hooks_of, plain_bytes
 from thinwire.share._script.marks import (
     SMALL,
     Absent,
@@ -29,6 +32,8 @@ from thinwire.share._script.marks import (
     differences,
     name_of,
 )
+from thinwire.share._script.placeholders import Placeholder, original_of
+from thinwire.share._script.reading import HOOKS
 from thinwire.share._script.rounding import (
     WeightSketch,
     is_rounding,
@@ -52,7 +57,23 @@ MAX_DIGESTS = 1 << 27
 _MAX_LASTING = 3
 """Lasting changes in a row after which a weight travels unexamined, as an averaged teacher's do."""
 
+_MAX_NESTED = 1 << 14
+"""The bytes up to which a long or nested container of plain values travels, at each change."""
+
+_TRAINERS_LOGS = [
+    ("<trainer>", name) for name in ("state", "control", "_metrics", "_stored_metrics")
+]
+"""Of these, joiners follow only numbers, tensors and short lists. They keep their own rest."""
+
 _dtype_of = operator.attrgetter("dtype")
+
+
+@dataclass(frozen=True)
+class Unsent:
+    """What a joiner learns of a changed value that can't travel."""
+
+    fingerprint: bytes | None
+    is_true: bool
 
 
 @dataclass
@@ -61,12 +82,14 @@ class Changes:
 
     Attributes:
         blocks: For a large tensor, the bytes of each block that differs.
+        unsent: What has changed too, and can't travel.
         trained: The trained parameters with their types, if those have changed.
         statistics: The batch norms' running statistics, as one vector.
     """
 
     values: dict[Path, Any] = field(default_factory=dict)
     blocks: dict[Path, dict[int, torch.Tensor]] = field(default_factory=dict)
+    unsent: dict[Path, Unsent] = field(default_factory=dict)
     trained: dict[Path, torch.dtype] | None = None
     statistics: torch.Tensor | None = None
 
@@ -78,14 +101,16 @@ class History:
     keeps its own, since they may name its device, its paths or a token.
 
     Attributes:
-        unfollowed: The last change that couldn't travel. It may explain a check that fails.
+        changed: Those paths, also if they have differed only in an evaluation.
+        last_trainer: The number of the Trainer's model that joiners have last been offered.
     """
 
     def __init__(self, state: State):
         self.changed: dict[Path, None] = {}
-        self.unfollowed: Path | None = None
+        self.last_trainer: int | None = None
         self._marks = state.marks
-        self._passing: set[Path] = set()
+        self._identities = state.identities
+        self._checked: set[Path] = set()
         self._revision = 0
 
     def note(self, state: State) -> int:
@@ -93,16 +118,14 @@ class History:
 
         That calls for a check: a loss over pairs of rows may have had the factor 0 until now.
         """
-        paths = differences(self._marks, state.marks)
+        paths = self.note_evaluation(state)
         self._marks = state.marks
+        self._identities = state.identities
         notable = [path for path in paths if not _is_bookkeeping(path)]
         self._revision += any(
-            isinstance(state.marks.get(path), Code) or path not in self.changed for path in notable
+            isinstance(state.marks.get(path), Code) or path not in self._checked for path in notable
         )
-        self.changed.update(dict.fromkeys(paths))
-        for path in notable:
-            if not _can_travel(state.marks.get(path)):
-                self.unfollowed = path
+        self._checked.update(paths)
         return self._revision
 
     def note_evaluation(self, state: State) -> list[Path]:
@@ -111,18 +134,17 @@ class History:
         This calls for no check, since the next training pass may find all as it was.
         """
         paths = differences(self._marks, state.marks)
-        self._passing.update(paths)
+        self.changed.update(dict.fromkeys(paths + _replaced(self._identities, state.identities)))
         return paths
 
     def travels(self, state: State, path: Path) -> bool:
         """Whether joiners get the first host's value."""
         mark = state.marks.get(path, Absent)
-        if not _can_travel(mark):
+        if not (_can_travel(mark) or (path in self.changed and _is_small_data(state, path))):
             return False
         if isinstance(mark, str) and str(path[-1]).lower().endswith("token"):
             return False
-        has_changed = path in self.changed or path in self._passing
-        if has_changed or path[-1] == "training" or isinstance(mark, Consumable):
+        if path in self.changed or path[-1] == "training" or isinstance(mark, Consumable):
             return True
         if isinstance(mark, Items) and mark.kind not in (list, tuple, set, deque):
             return False  # a library's own list may hold what can't be sent
@@ -140,6 +162,31 @@ def _can_travel(mark: Any) -> bool:
     if isinstance(mark, Array):
         return mark.size <= MAX_DIFFERENCE
     return not isinstance(mark, Code) and (not isinstance(mark, Items) or mark.is_whole)
+
+
+def _is_small_data(state: State, path: Path) -> bool:
+    mark = state.marks[path]
+    if not isinstance(mark, Items) or mark.length > _MAX_NESTED or path[:2] in _TRAINERS_LOGS:
+        return False
+    content = plain_bytes(state.objects[path])
+    return content is not None and len(content) <= _MAX_NESTED and b"token" not in content.lower()
+
+
+def _replaced(before: dict[Path, object], after: dict[Path, object]) -> list[Path]:
+    """The paths whose `identities` differ."""
+    if before is after or before == after:
+        return []
+    return [path for path in before | after if before.get(path) != after.get(path)]
+
+
+def _unsent(state: State, path: Path) -> Unsent:
+    value = original_of(state.get(path))
+    if path[-1] == HOOKS:
+        value = hooks_of(state.holder(path[:-1]))
+    fingerprint = None
+    with log.tolerating(f"describing {name_of(path)}"):  # which runs a library's own code
+        fingerprint = fingerprint_of(value)
+    return Unsent(fingerprint, is_true=not isinstance(value, CONTAINERS) or bool(value))
 
 
 def _is_bookkeeping(path: Path) -> bool:
@@ -192,6 +239,7 @@ class Follower:
         self._frozen: dict[Path, _Frozen] = {}
         marks: dict[Path, Any] = {}
         self._marks: dict[Path, Any] | Marks = marks
+        self._identities: dict[Path, object] | None = None
         self._trained: dict[Path, torch.dtype] = {}
         self._blocks: dict[Path, list[int]] = {}
         other_types = {label.rpartition(" ")[0] for label in digests}
@@ -274,15 +322,21 @@ class Follower:
     def changes(self, state: State, history: History) -> Changes:
         """What the joiner lacks. It counts as sent."""
         changes = Changes(statistics=flat_statistics(state))
-        for path in differences(self._marks, state.marks):
+        for path in self._outdated(state, history):
             mark = state.marks.get(path, Absent)
-            if mark is Absent and state.get(path) is not Absent:
+            if mark is Absent and (
+                state.holder(path[:-1]) is Absent or isinstance(state.get(path), torch.Tensor)
+            ):
                 self._frozen.pop(path, None)
-                continue  # it is trained now, or is a batch norm's statistic
+                continue  # it is out of reach or trained now, or is a batch norm's statistic
+            is_unmarked = path[-1] == HOOKS or (mark is Absent and state.get(path) is not Absent)
+            if is_unmarked or not history.travels(state, path):
+                if path in history.changed and path[:2] not in _TRAINERS_LOGS:
+                    changes.unsent[path] = _unsent(state, path)
+                continue
             value: Any = mark if isinstance(mark, Consumable) else state.objects.get(path, mark)
             # A tensor with a history is left from the last pass, as weight norm's weight is.
-            travels = history.travels(state, path) and getattr(value, "grad_fn", None) is None
-            if travels and self._must_travel(path, value):
+            if getattr(value, "grad_fn", None) is None and self._must_travel(path, value):
                 is_dense = isinstance(mark, Kept) and value.layout == torch.strided
                 changes.values[path] = plain_data(value) if is_dense else value
         for path, indices in self._blocks.items():
@@ -294,11 +348,20 @@ class Follower:
             changes.trained = self._trained = trained
         self._blocks = {}
         self._marks = state.marks
+        self._identities = state.identities
         return changes
+
+    def _outdated(self, state: State, history: History) -> Iterable[Path]:
+        paths = differences(self._marks, state.marks)
+        if self._identities is None:  # a new joiner also has what the script has since deleted
+            paths += (path for path in history.changed if path not in state.marks)
+        else:
+            paths += _replaced(self._identities, state.identities)
+        return dict.fromkeys(paths)
 
 
 def apply_changes(state: State, changes: Changes) -> None:
-    """On a joiner, make the changes, except for the statistics."""
+    """On a joiner, make the changes, except for the statistics and what is unsent."""
     for path, value in changes.values.items():
         present = state.get(path)
         if isinstance(present, torch.Tensor) and isinstance(value, torch.Tensor):
@@ -325,6 +388,30 @@ def apply_changes(state: State, changes: Changes) -> None:
             param.requires_grad_(False)
         for path in changes.trained:
             state.get(path).requires_grad_(True)
+
+
+def hide_if_outdated(state: State, path: Path, unsent: Unsent) -> bool:
+    """On a joiner, whether its value differs from the first host's. A placeholder then hides it.
+
+    Hooks can't be hidden. Neither can a tuple's item, which counts in its owner's fingerprint.
+    """
+    holder = state.holder(path[:-1])
+    if holder is Absent or isinstance(holder, tuple):
+        return False
+    is_outdated = (
+        unsent.fingerprint is None or _unsent(state, path).fingerprint != unsent.fingerprint
+    )
+    present = state.get(path)
+    if isinstance(holder, type):  # so that a static method stays one
+        present = inspect.getattr_static(holder, path[-1], Absent)
+    # A list keeps its length, so that it fits again if the script takes the new item out.
+    is_hidable = path[-1] != HOOKS and not (isinstance(holder, list) and present is Absent)
+    if is_outdated and is_hidable:
+        if type(present) is not Placeholder or bool(present) != unsent.is_true:
+            state.put(path, Placeholder(name_of(path), original_of(present), unsent.is_true))
+    elif type(present) is Placeholder:
+        state.put(path, original_of(present))
+    return is_outdated
 
 
 def flat_statistics(state: State) -> torch.Tensor:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
+import csv
 import dataclasses
 import dis
 import functools
@@ -10,6 +12,7 @@ import inspect
 import sys
 import sysconfig
 import types
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -19,10 +22,30 @@ from torch import nn
 @functools.cache
 def is_of_script(module_name: str | None) -> bool:
     """Whether a Python module is the user's own, and not an installed library."""
-    file = getattr(sys.modules.get(module_name or ""), "__file__", None) or "-packages"
-    is_installed = "-packages" in file or file.startswith(sysconfig.get_path("stdlib"))
-    is_ours = (module_name or "").partition(".")[0] in ("thinwire", "torch", "transformers", "peft")
-    return module_name == "__main__" or not (is_installed or is_ours)
+    if module_name == "__main__":
+        return True
+    names = (module_name or "").split(".")
+    file = getattr(sys.modules.get(module_name or ""), "__file__", None)
+    if not file or names[0] in ("thinwire", "torch", "transformers", "peft"):
+        return False
+    path = Path(file)
+    # The packages of Debian and of conda may have no record.
+    is_in_site = not {"site-packages", "dist-packages"}.isdisjoint(path.parts)
+    if is_in_site or file.startswith(sysconfig.get_path("stdlib")):
+        return False
+    folders = path.parents[: len(names) + 1]
+    return not any(path.relative_to(x).as_posix() in _installed_files(x) for x in folders)
+
+
+@functools.cache
+def _installed_files(folder: Path) -> frozenset[str]:
+    """What the records of a folder's distributions list. An editable install lists no source."""
+    files: list[str] = []
+    with contextlib.suppress(OSError, csv.Error):
+        for record in folder.glob("*.dist-info/RECORD"):
+            lines = record.read_text("utf-8", "replace").splitlines()
+            files += (row[0] for row in csv.reader(lines) if row)
+    return frozenset(files)
 
 
 def may_collect(hook: Any) -> bool:

@@ -18,11 +18,13 @@ from typing import Any
 import numpy as np
 import torch
 from torch import nn
+from torch.utils.hooks import RemovableHandle
 
 from thinwire._base.torch_internals import BatchNorm
 from thinwire.share import _time
 from thinwire.share._script.adapters import with_adapters
 from thinwire.share._script.consumables import Consumable, is_consumable
+from thinwire.share._script.fingerprints import Identity, hooks_of
 from thinwire.share._script.flat import FlatAttributes
 from thinwire.share._script.globals import (
     class_attributes,
@@ -49,6 +51,7 @@ from thinwire.share._script.marks import (
     name_of,
 )
 from thinwire.share._script.modules import CALL_HOOKS, Modules, read_modules, unwrapped
+from thinwire.share._script.placeholders import Placeholder, original_of
 from thinwire.share._script.snapshot import Places, Snapshot
 from thinwire.share._script.trees import PLAIN, plain_data
 from thinwire.share._script.views import Views, has_lasting_view
@@ -71,7 +74,7 @@ OUTSIDE = "<module "
 _FUNCTIONS = (types.FunctionType, types.BuiltinFunctionType, types.MethodType, functools.partial)
 _ATOMS = frozenset(PLAIN)
 _LEAVES = (*PLAIN, list, tuple, torch.Tensor, np.ndarray, np.number, Enum)
-_UNMARKED = frozenset([torch.device, torch.dtype])
+_FRAMEWORKS = ("torch.", "transformers.", "accelerate.", "lightning.", "pytorch_lightning.")
 _GLOBAL_RANDOM = getattr(random.random, "__self__", None)
 _LIGHTNING_PROGRESS = (
     "fit_loop.epoch_progress.current",
@@ -124,6 +127,9 @@ class Reading:
     Attributes:
         marks: For each path, a value that `same` compares. These keep no model alive.
         objects: For each mark that isn't the value itself, the tensor or container.
+        identities: For each function or other object, what changes when the script replaces it.
+            That is only the class where the object's contents have marks. These keep nothing alive.
+        stateful: The paths of the objects that have a `state_dict` and no marks, as optimizers do.
         trained: The parameters that need gradients, each once.
         frozen: The other parameters, also those of modules outside the model.
         norms: The batch norms that use the batch's statistics. Their buffers have no marks.
@@ -170,6 +176,8 @@ class Reading:
     def _read(self) -> None:
         self._marks: dict[Path, Any] = {}
         self.objects: dict[Path, Any] = {}
+        self.identities: dict[Path, object] = {}
+        self.stateful: list[Path] = []
         self.trained: dict[Path, torch.Tensor] = {}
         self.modules: dict[str, nn.Module] = {}
         self.frozen: dict[Path, nn.Parameter] = {}
@@ -312,6 +320,8 @@ class Reading:
             hooks = [hook for table in tables for hook in table.values()]
             # Each name once: TRL adds the same hook again in every step.
             self._marks[name, HOOKS] = Code(" ".join(sorted(set(map(code_name, hooks)))))
+            if own := hooks_of(module):
+                self.identities[name, HOOKS] = list(map(Identity, own))
             self.hooked += [name] if any(map(may_collect, hooks)) else []
 
     def _add_attributes(self, paths: Sequence[Path], values: Sequence[Any]) -> None:
@@ -322,6 +332,7 @@ class Reading:
         self._seen.update(flat.tables)
         self._contents.update(flat.contents)
         self._marks.update(flat.marks)
+        self.identities.update(flat.identities)
         self.objects.update(flat.sequences(values))
         containers = flat.containers(values)
         self._places.add_tables(x for x in containers if type(x) is dict)
@@ -350,12 +361,16 @@ class Reading:
         # The commonest come first: isinstance is slow for the settings of Transformers.
         if type(value) in _ATOMS:
             self._marks[path] = value
+        elif type(value) is Placeholder:
+            self._add(path, original_of(value))
         elif is_consumable(value):
             self._mark(path, value, Consumable())
         elif type(value) in (dict, list):
             self._add_container(path, value)
-        elif type(value) in _UNMARKED or id(value) in self._settings:
+        elif type(value) is torch.device:
             return
+        elif id(value) in self._settings:
+            self.identities[path] = type(value)
         elif isinstance(value, torch.Tensor):
             # A global name that the code mentions may be the script's loss.
             is_foreign = path[0].startswith("<") and value.requires_grad
@@ -369,6 +384,7 @@ class Reading:
         elif isinstance(value, list | tuple | set | dict | deque):
             self._add_container(path, value)
         elif isinstance(value, nn.Module):
+            self.identities[path] = Identity(value)
             if value not in self._visited:
                 tree = self._visit(value, f"{OUTSIDE}{name_of(path)}>")
                 self._outside.update(zip(tree.names, tree.modules, strict=True))
@@ -380,37 +396,64 @@ class Reading:
             self._add(path, value())  # an adapter's way to the network that turns it on and off
         elif isinstance(value, _FUNCTIONS):
             self._mark(path, value, Code(code_name(value)))
+            self.identities[path] = Identity(value)
             self._add_function(name_of(path), value)
         elif isinstance(value, GENERATORS):
             with contextlib.suppress(NotImplementedError):  # the system's has no position
                 self._mark(path, value, Drawn(value))
-        elif isinstance(value, type):
-            if is_of_script(value.__module__) and not issubclass(value, nn.Module | Enum):
+        elif isinstance(value, type | torch.dtype):
+            self.identities[path] = value
+            is_own = isinstance(value, type) and is_of_script(value.__module__)
+            if is_own and not issubclass(value, nn.Module | Enum):
                 self._add_class(value)
         elif isinstance(value, types.ModuleType):
             if is_of_script(value.__name__):
-                self._descend(path, value, class_attributes(value))
+                self._add_namespace(path, value)
         elif is_table(value):
             self._mark(path, value, Items(value, self._memo.digests))
         elif holds_settings(type(value)) or path[:2] in self.attached:
+            self.identities[path] = type(value)
             self._descend(path, value, getattr(value, "__dict__", {}).items())
             self._add_class(type(value))
             if id(value) in self._seen:
                 self._settings.add(id(value))
+        else:
+            self._add_opaque(path, value)
+
+    def _add_opaque(self, path: Path, value: Any) -> None:
+        """A library's object, into which no reading looks."""
+        kind = type(value)
+        # Under a private name, a framework keeps its caches and its way back to its Trainer.
+        if not (str(path[-1]).startswith("_") and str(kind.__module__).startswith(_FRAMEWORKS)):
+            self.identities[path] = Identity(value)
+        is_loader = hasattr(kind, "__iter__")
+        if hasattr(kind, "state_dict") and not is_loader and isinstance(path[-1], str):
+            self.stateful.append(path)
+
+    def _add_namespace(self, path: Path, holder: type | types.ModuleType) -> None:
+        """One of the script's own classes or Python modules."""
+        is_new = id(holder) not in self._seen
+        self._descend(path, holder, class_attributes(holder))
+        for name, value in vars(holder).items() if is_new else ():
+            if callable(value) and (name == "__call__" or not name.startswith("__")):
+                self.identities[*path, name] = Identity(value)
 
     def _add_container(self, path: Path, container: Any) -> None:
         is_short = len(container) <= MAX_ITEMS
         if isinstance(container, dict) and is_short:
             if _ATOMS.issuperset(map(type, container)):
+                self.identities[path] = dict
                 return self._descend(path, container, container.items())
             self._descend(path, container, [x for x in container.items() if type(x[0]) in _ATOMS])
+        first = container[0] if type(container) in (list, tuple) and container else None
+        if type(first) is RemovableHandle:
+            return None  # the hooks themselves have marks, and TRL renews the handles in each pass
         self._mark(path, container, Items(container, self._memo.digests))
         if not isinstance(container, tuple) and len(container) <= _MAX_RESTORED:
             is_dict = isinstance(container, dict)
             self._contents[path] = (
                 dict(container) if is_dict else self._memo.digests.copy(container)
             )
-        first = container[0] if type(container) in (list, tuple) and container else None
         # A list may also hide a teacher from torch, or hold the functions of a loss.
         has_values = type(container) is list and isinstance(first, torch.Tensor | np.ndarray)
         if is_short and (callable(first) or has_values):
@@ -419,7 +462,7 @@ class Reading:
     def _add_class(self, cls: type) -> None:
         for base, methods in methods_of(cls):
             if id(base) not in self._seen:
-                self._descend((f"<{base.__qualname__}>",), base, class_attributes(base))
+                self._add_namespace((f"<{base.__qualname__}>",), base)
                 for method in methods:
                     self._add_function(base.__qualname__, method)
 

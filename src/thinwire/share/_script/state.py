@@ -35,6 +35,7 @@ from thinwire.share._script.marks import (
     same,
 )
 from thinwire.share._script.modules import Modules, read_modules, unwrapped
+from thinwire.share._script.placeholders import original_of
 from thinwire.share._script.reading import HOOKS, OUTSIDE, Reading
 from thinwire.share._script.trees import plain_data
 
@@ -114,16 +115,16 @@ class State(Reading):
 
     def get(self, path: Path) -> Any:
         """The present value at a path, or `Absent`."""
-        holder = self._holder(path[:-1])
+        holder = self.holder(path[:-1])
         if isinstance(holder, dict):
             return holder.get(path[-1], Absent)
         if isinstance(holder, list | tuple):
-            return holder[path[-1]] if path[-1] < len(holder) else Absent
+            return holder[path[-1]] if path[-1] in range(len(holder)) else Absent
         return getattr(holder, str(path[-1]), Absent)
 
     def put(self, path: Path, value: Any) -> None:
         """Assign to a path, if this host has its holder. `Absent` deletes."""
-        holder = self._holder(path[:-1])
+        holder = self.holder(path[:-1])
         key = path[-1]
         if holder is Absent or (value is Absent and self.get(path) is Absent):
             return
@@ -142,7 +143,7 @@ class State(Reading):
             holder.pop(key, None)
         else:
             holder[key] = value
-        if len(path) > 2 and path[1] in scripted_attributes(self._holder(path[:1])):
+        if len(path) > 2 and path[1] in scripted_attributes(self.holder(path[:1])):
             self.put(path[:-1], holder)  # TorchScript hands out copies of its containers
 
     def restore(self, paths: Iterable[Path] | None = None) -> list[Path]:
@@ -154,7 +155,7 @@ class State(Reading):
             if not self._restore_contents(path, mark, value):
                 lost += [path] if self.get(path) is value else []
             # Trained weights and a batch norm's statistics exist without a mark.
-            is_statistic = isinstance(self._holder(path[:-1]), BatchNorm)
+            is_statistic = isinstance(self.holder(path[:-1]), BatchNorm)
             if path[:-1] in self._contents or path[-1] == HOOKS:
                 continue  # it has come back with its list, or is no attribute
             is_unmarked = is_statistic or isinstance(self.get(path), nn.Parameter)
@@ -183,9 +184,10 @@ class State(Reading):
             return True
         return getattr(mark, "is_whole", True)
 
-    def _holder(self, path: Path) -> Any:
+    def holder(self, path: Path) -> Any:
+        """The object that has the values below a path, or `Absent`."""
         if len(path) > 1:
-            return self.get(path)
+            return original_of(self.get(path))
         for modules in (self.modules, self._outside):
             if path and path[0] in modules:
                 return modules[path[0]]

@@ -8,6 +8,7 @@ from torch import nn
 
 from thinwire.share._errors import UndividableError
 from thinwire.share._script.modules import read_modules, unwrapped
+from thinwire.share._script.placeholders import original_of
 from thinwire.share._script.state import State
 
 ACCUMULATE = "With gradient_accumulation_steps of 2 or more, whole micro-batches could be shared"
@@ -17,10 +18,10 @@ ACCUMULATE = "With gradient_accumulation_steps of 2 or more, whole micro-batches
 def trainer_state(trainer: Any) -> State:
     """With the Trainer's attributes and its further modules, such as a reference or a loss."""
     model = unwrapped(trainer.model)
-    held = dict(vars(trainer))
-    for name, table in vars(trainer).items():
+    held = {name: original_of(value) for name, value in vars(trainer).items()}
+    for name, table in list(held.items()):
         if isinstance(table, dict):  # such as a loss for each data set
-            held.update((f"{name}.{key}", value) for key, value in table.items())
+            held.update((f"{name}.{key}", original_of(value)) for key, value in table.items())
     others = {
         f"trainer.{name}": value
         for name, value in held.items()

@@ -16,12 +16,13 @@ import torch
 
 from thinwire._base.patching import patch
 from thinwire.share._dealing.timeline import EndedPass
-from thinwire.share._errors import UndividableError, log_error
+from thinwire.share._errors import SEPARATE_STAGES, UndividableError, log_error
 from thinwire.share._pool.pool import Pool
 from thinwire.share._pool.replicas import Replicas
 from thinwire.share._pool.scheduler import StepState
 from thinwire.share._pool.workload import Workload
 from thinwire.share._script.devices import Moment
+from thinwire.share._script.modules import read_modules, unwrapped
 from thinwire.share._script.names import model_name
 from thinwire.share._script.obstacles import refuse_unfit_step
 from thinwire.share._script.rows import cost_of
@@ -54,6 +55,7 @@ class SharedTrainer:
         self._is_sent = False
         self._start: Moment | None = None
         self._is_dividing = False
+        self._ends_in_training_mode = False
         self._recorded: tuple[int, Callable[[Callable[[], Any]], Any]] | None = None
         # While the last reading is held, the next one needs no walk through the model.
         self._state: State | None = None
@@ -93,7 +95,8 @@ class SharedTrainer:
             self._begin_step()
             if not self._is_dividing:
                 self._drop_state()
-        if self._training and self._is_dividing and not self._losses:
+        is_ready = self._is_dividing and (self._position > 0 or self._set_modes(plain, model))
+        if self._training and is_ready and not self._losses:
             self._divide(self._training, functools.partial(plain, model), inputs, args, kwargs)
         if self._losses:
             loss = self._losses.popleft()
@@ -134,6 +137,22 @@ class SharedTrainer:
             self._start = self._now()
             self._is_dividing = self._training.workload.may_share()
 
+    def _set_modes(self, plain: Step, model: Any) -> bool:
+        """Do what `training_step` begins with, before the model is read and its weights are sent.
+
+        A schedule-free optimizer moves the weights then, and remembers that. The first host may
+        also get no micro-batch at all. False means that only the step itself can do it, so its
+        first micro-batch stays here.
+        """
+        if str(getattr(plain, "__module__", "")).startswith(("transformers.", "trl.")):
+            if not all(module.training for module in read_modules(unwrapped(model)).modules):
+                model.train()
+        elif self._ends_in_training_mode and not self._trainer.model.training:
+            return False
+        if callable(train := getattr(self._trainer.optimizer, "train", None)):
+            train()
+        return True
+
     def _divide(
         self, training: Training, step: Step, inputs: Any, args: Any, kwargs: dict[str, Any]
     ) -> None:
@@ -146,7 +165,9 @@ class SharedTrainer:
             refuse_unfit_step(self._trainer, inputs if is_loaded else None)
             state = self._state = trainer_state(self._trainer)
             if state.structure != workload.replicas.structure:
-                raise UndividableError("its layers have changed during the training")
+                raise UndividableError(
+                    "its layers have changed during the training", SEPARATE_STAGES
+                )
             pool.scaler = self._trainer.accelerator.scaler
         except Exception as error:
             log_error("reading the Trainer", error)
@@ -192,6 +213,7 @@ class SharedTrainer:
                 on_timed=on_timed,
             )
         self._pool.end_pass(self._works, self._loss, ended)
+        self._ends_in_training_mode = self._trainer.model.training
         self._batches = []
         self._recorded = None
         if self._state is not None:

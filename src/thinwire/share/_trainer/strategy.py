@@ -26,7 +26,6 @@ from thinwire.share._pool.pending import Pending
 from thinwire.share._pool.replicas import Replica
 from thinwire.share._pool.workload import Workload
 from thinwire.share._script.devices import finished
-from thinwire.share._script.following import flat_statistics, merge_statistics
 from thinwire.share._script.gradients import through_hooks
 from thinwire.share._script.marks import Path, name_of
 from thinwire.share._script.random import seeded
@@ -36,6 +35,7 @@ from thinwire.share._script.trainers import ACCUMULATE
 from thinwire.share._script.trees import outline, tensors_of
 from thinwire.share._trainer.check import CheckedBatch, run_recorded
 from thinwire.share._trainer.effects import Record, is_number_mark, merged, verify_records
+from thinwire.share._trainer.norms import read_norms, update_in_turn
 from thinwire.share._trainer.plan import StepPlan, shares_of
 from thinwire.share._trainer.probe import PiecePass, StepProbe
 from thinwire.share._trainer.task import (
@@ -319,8 +319,11 @@ class MicroBatches:
         self._suspect = self.start + cut[0] if cut else None
         self.training.has_cut |= bool(cut)
         task = dataclasses.replace(self.task, watched=self.plan.watched, pins=self.plan.pins)
+        if state.norms and cut:
+            self.training.workload.announce_norms("a Trainer's pieces are computed one by one")
+        norms_at_start = read_norms(state)
         try:
-            self._send(state, task, deal[1:])
+            self._send(state, task, deal[1:], 2 * len(pieces) * norms_at_start.nbytes)
             with (
                 guarding_consumables(state),
                 through_hooks(state.params if len(by_batch) == 1 else []),
@@ -332,6 +335,7 @@ class MicroBatches:
                     part.pending.withdraw()
         divided = Divided([], [], works)
         device = self.training.trainer.args.device
+        norms = []
         for index, rows in by_batch.items():
             keys = [Piece(index, part) for part in rows]
             losses = [results[key].loss.to(device).float().sum() for key in keys]
@@ -339,6 +343,8 @@ class MicroBatches:
             shares = shares_of([pieces[key].inputs for key in keys], rows)
             records = [results[key].record for key in keys]
             divided.records.append(merged(records, shares, task.watched))
+            norms.append([(len(key.rows) / rows[-1].stop, results[key].norms) for key in keys])
+        update_in_turn(state, norms_at_start, norms)
         return divided
 
     def _note_single(self, is_checked: bool) -> None:
@@ -392,11 +398,9 @@ class MicroBatches:
                 )
         return tasks
 
-    def _send(self, state: State, task: StepTask, parts: Sequence[_Part]) -> None:
+    def _send(self, state: State, task: StepTask, parts: Sequence[_Part], norms_size: int) -> None:
         workload = self.training.workload
-        if state.norms and not workload.obstacle:
-            workload.announce_norms("a Trainer's pieces are computed one by one")
-        size = workload.replicas.gradient_size
+        size = workload.replicas.gradient_size + norms_size
         task = dataclasses.replace(task, bits=workload.precision.bits)
         tasks = {
             part.replica: (dataclasses.replace(task, pieces=list(part.pieces.values())), size)
@@ -420,15 +424,12 @@ class MicroBatches:
         if any(piece.is_cut for piece in parts[0].pieces.values()):
             _refuse_new_effects(state, task)
         works = {}
-        statistics = []
         for part in parts[1:]:
             assert part.pending is not None
             with through_hooks(state.params):
                 if answer := self._collect(state, part, part.pending, began):
                     results.update(zip(part.pieces, answer, strict=True))
                     works[part.pending.replica.peer.name] = part.work
-                    share = part.work / sum(x.work for x in parts)
-                    statistics.append((share, part.pending.request.tensors[1]))
                     continue
                 # A later micro-batch may have drawn or taken what was due to these.
                 if any(key.batch > next(iter(part.pieces)).batch for key in results):
@@ -436,7 +437,6 @@ class MicroBatches:
                 for key, piece in part.pieces.items():
                     with seeded(piece.seed, state.device):
                         results[key] = run_piece(self.step, state, task, piece)
-        merge_statistics(state, statistics)
         workload.speeds.note_cost("adding", self._adding)
         return results, works
 
@@ -467,7 +467,8 @@ class MicroBatches:
         spans = workload.replicas.stream.reference.spans
 
         def verify(done: StepRecords) -> None:
-            expected = [torch.zeros(len(part.pieces)).float(), flat_statistics(state)]
+            count = len(part.pieces)
+            expected = [torch.zeros(count).float(), read_norms(state).expand(count, 2, -1)]
             verify_tensors(request.tensors, [tensor.shape for tensor in expected], expected)
             verify_records(done.records, self.plan.watched, len(part.pieces))
             verify_gradient(spans, request.packets)
@@ -482,7 +483,7 @@ class MicroBatches:
         arrived = _time.now()
         accumulate(params, gradients_in(spans, request.packets, params, self.task.scale))
         self._adding += _time.now() - arrived
-        return list(map(PieceResult, losses, done.records))
+        return list(map(PieceResult, losses, done.records, request.tensors[1]))
 
 
 def _most_rows_of(batch: Any) -> int:

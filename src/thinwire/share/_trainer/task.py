@@ -17,7 +17,6 @@ from thinwire.share._errors import NotFiniteError, SurpriseError
 from thinwire.share._joiner.exchange import EffectsError
 from thinwire.share._joiner.worker import Stages, Worker
 from thinwire.share._script.devices import finished
-from thinwire.share._script.following import flat_statistics
 from thinwire.share._script.gradients import without_hooks
 from thinwire.share._script.marks import Path
 from thinwire.share._script.random import seeded
@@ -25,6 +24,8 @@ from thinwire.share._script.state import State
 from thinwire.share._script.trainers import scale_of
 from thinwire.share._script.trees import detached, map_tensors
 from thinwire.share._trainer.effects import Kind, Record, recording
+from thinwire.share._trainer.norms import read_norms
+from thinwire.share._trainer.stateful import guarding_stateful
 from thinwire.share._transport.messages import Count, Done
 
 Step = Callable[..., torch.Tensor]
@@ -113,7 +114,7 @@ class StepTask:
         nodes = cut[0].nodes if cut else 0
         done = StepRecords(seconds=worker.since(began), nodes=nodes, records=records)
         losses = torch.stack([result.loss.float().sum() for result in results])
-        statistics = flat_statistics(worker.state)
+        statistics = torch.stack([result.norms for result in results])
         try:
             worker.state.restore(worker.refuse_effects(self.watched, after))
         except EffectsError as error:
@@ -146,10 +147,15 @@ def _set_scale(trainer: Any, scale: float) -> None:
 
 @dataclass(frozen=True)
 class PieceResult:
-    """A piece's share of the step's loss, its record, and the size of its graph."""
+    """A piece's share of the step's loss, its record, and the size of its graph.
+
+    Attributes:
+        norms: Its host's `read_norms` before and after it, as two rows.
+    """
 
     loss: torch.Tensor
     record: Record
+    norms: torch.Tensor
     nodes: int = 0
 
 
@@ -158,10 +164,12 @@ def run_piece(step: Step, state: State, task: StepTask, piece: PieceTask) -> Pie
     accelerator = state.roots["<trainer>"].accelerator
     was_last = accelerator.sync_gradients
     accelerator.sync_gradients = piece.is_last
+    norms_before = read_norms(state)
     first_node = next_node_number() + (piece.weight != 1)  # the weight is an operation too
     try:
         with (
             recording(state, task.watched) as record,
+            guarding_stateful(state),
             _weighted(piece.weight),
             pinned(task.pins if piece.is_cut else {}),
         ):
@@ -169,9 +177,9 @@ def run_piece(step: Step, state: State, task: StepTask, piece: PieceTask) -> Pie
             loss = step(map_tensors(torch.detach, piece.inputs), *task.args, **task.kwargs)
     finally:
         accelerator.sync_gradients = was_last
-    return PieceResult(
-        loss.detach() * piece.weight, record, max(0, next_node_number() - first_node)
-    )
+    nodes = max(0, next_node_number() - first_node)
+    norms = torch.stack([norms_before, read_norms(state)])
+    return PieceResult(loss.detach() * piece.weight, record, norms, nodes)
 
 
 def _weighted(weight: float) -> contextlib.AbstractContextManager[None]:

@@ -58,12 +58,19 @@ class Message(msgspec.Struct, tag=True, kw_only=True):
 
 
 class Offer(Message, kw_only=True):
-    """Asks for a model of this structure, which later messages call by its number."""
+    """Asks for a model of this structure, which later messages call by its number.
+
+    Attributes:
+        trainer_class: The name of the class of the model's Trainer, if it has one.
+        has_new_layers: Whether the same model has trained with another structure before.
+    """
 
     model: int
     structure: str
     in_trainer: bool
     gone: list[int]
+    trainer_class: str = ""
+    has_new_layers: bool = False
 
 
 class Work(Message, kw_only=True):

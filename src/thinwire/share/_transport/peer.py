@@ -210,6 +210,13 @@ class Peer:
         except MalformedError as error:
             self.dismiss(error)
 
+    def close(self) -> None:
+        """End the connection, and let go of its answers, which may lie in the joiner's memory."""
+        self.link.close()
+        self.last_request = None
+        for request in self._open.values():
+            request.packets.clear()
+
     def dismiss(self, error: MalformedError) -> None:
         """End the connection of a joiner that doesn't keep to the protocol."""
         log.survived(f"reading an answer of {self.name}", error)
