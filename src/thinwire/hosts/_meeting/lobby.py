@@ -172,7 +172,9 @@ class Lobby:
         except Exception as error:
             reason = str(error) if isinstance(error, ThinwireError) else one_line(error)
             if not self.closed.is_set():
-                if not isinstance(error, ThinwireError):
+                if isinstance(error, OSError):  # a connection may break at any time
+                    log.tolerated(f"admitting {channel.peer}", error)
+                elif not isinstance(error, ThinwireError):
                     log.survived(f"admitting {channel.peer}", error)
                 outcome = "is not paired" if purpose == Purpose.PAIR else "has not joined"
                 say(f"{channel.peer} {outcome}: {reason}")

@@ -186,10 +186,9 @@ class _Helper:
 
     def _log(self, error: BaseException) -> None:
         """A local joiner gets a second try, and an early start may only lack some files."""
-        log.note_environment()
         is_last_try = self._task.is_second_try or not self._task.is_local
         if is_last_try and self._is_released():
-            log.survived("the script", error)
+            log.failed("the script", error)
         else:
             log.tolerated("a first start of the script", error)
 
