@@ -176,7 +176,8 @@ def _uses_tf32(device: torch.device, has_conv: bool, has_rnn: bool) -> bool:
     if device.type in ("cpu", "meta", "mps"):
         return False
     if not hasattr(cudnn, "conv"):  # before torch 2.9. Later ones may refuse to tell these
-        return torch.backends.cuda.matmul.allow_tf32 or ((has_conv or has_rnn) and cudnn.allow_tf32)
+        in_products = bool(torch.backends.cuda.matmul.allow_tf32)
+        return in_products or ((has_conv or has_rnn) and cudnn.allow_tf32)
     return (
         torch.backends.cuda.matmul.fp32_precision == "tf32"
         or (has_conv and cudnn.conv.fp32_precision == "tf32")
