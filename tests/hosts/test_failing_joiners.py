@@ -1,8 +1,10 @@
 """A joiner's start copes with the script, and one that fails costs the run nothing."""
 
+import contextlib
 import os
 import re
 import signal
+import sqlite3
 import time
 from types import SimpleNamespace
 
@@ -135,9 +137,12 @@ def test_a_local_joiner_gets_its_own_database_and_the_run_says_one_line_on_other
 import sqlite3
 db = sqlite3.connect("losses.db")
 db.executescript("pragma journal_mode=wal; create table losses(loss)")
+sqlite3.connect("runs.db").executescript("insert into runs values('second')")
 train(1, until="stop")
 """
     a.write({"t.py": script})
+    with contextlib.closing(sqlite3.connect(a.folder / "runs.db")) as earlier:
+        earlier.execute("create table runs(name unique)")
     invitation = a.share("--devices", "cpu,cpu", "t.py")
     a.wait_for("cpu:1 brings 1")
     assert a.output.splitlines()[1:] == [
@@ -145,7 +150,7 @@ train(1, until="stop")
         "cpu:1 brings 1",
     ]
     b.join(invitation)
-    a.wait_for("(?s)each PC that joins gets 1 file.*b brings 1")
+    a.wait_for("(?s)each PC that joins gets 2 files.*b brings 1")
     a.process.send_signal(signal.SIGINT)
     b.ends_with(0, "the run is over, since")
     assert "error" not in b.output

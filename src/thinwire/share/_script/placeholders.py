@@ -43,7 +43,7 @@ class Placeholder:
         self._original = original
         self._is_true = is_true
 
-    def _refuse(self, /, *_: Any, **__: Any) -> NoReturn:
+    def _refuse(self, *_: Any, **__: Any) -> NoReturn:
         _used.append(self._name_of_path)
         raise unfollowed(self._name_of_path)
 

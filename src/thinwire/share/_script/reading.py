@@ -369,6 +369,8 @@ class Reading:
             self._add_container(path, value)
         elif type(value) is torch.device:
             return
+        elif type(value) is torch.dtype:
+            self.identities[path] = value
         elif id(value) in self._settings:
             self.identities[path] = type(value)
         elif isinstance(value, torch.Tensor):
@@ -401,10 +403,9 @@ class Reading:
         elif isinstance(value, GENERATORS):
             with contextlib.suppress(NotImplementedError):  # the system's has no position
                 self._mark(path, value, Drawn(value))
-        elif isinstance(value, type | torch.dtype):
+        elif isinstance(value, type):
             self.identities[path] = value
-            is_own = isinstance(value, type) and is_of_script(value.__module__)
-            if is_own and not issubclass(value, nn.Module | Enum):
+            if is_of_script(value.__module__) and not issubclass(value, nn.Module | Enum):
                 self._add_class(value)
         elif isinstance(value, types.ModuleType):
             if is_of_script(value.__name__):
