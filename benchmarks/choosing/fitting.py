@@ -7,6 +7,8 @@ A line of the input names a workload of advice.py, the ranks, the steps and a me
 takes a few seconds on a simulated cluster, has one seed, and is kept in
 benchmarks/results/fitting.jsonl. None of these trainings is a script of published/bare_names.py.
 
+`gpt@0.02` is the workload `gpt` at another learning rate.
+
 `make bench` leaves this script out: its runs are stored, and some need Fashion-MNIST.
 """
 
@@ -30,8 +32,9 @@ SEED = 20
 
 def train(workload: str, ranks: int, steps: int, method: str) -> Row:
     """The held-out loss before and after a training, and the bytes that were sent."""
-    runs = Runs(workload, RESULTS / "advice.jsonl")
-    runs.work = runs.work._replace(machines=ranks)
+    name, _, rate = workload.partition("@")
+    runs = Runs(name, RESULTS / "advice.jsonl")
+    runs.work = runs.work._replace(machines=ranks, lr=float(rate or runs.work.lr))
     lines: list[Line] = []
     end = run_virtual(runs.job(method, Machines(1), steps, SEED), runs.work.task, lines.append)
     losses = [round(line.loss, 5) for line in lines if isinstance(line, Eval)]

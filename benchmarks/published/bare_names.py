@@ -4,7 +4,8 @@
 
 The ranks are real processes of `thinwire run` on this machine. Finished runs are kept in
 benchmarks/results/bare_names.jsonl with their commit, and a command that was stopped goes on from
-there. The settings were chosen on other trainings, with choosing/fitting.py.
+there. The settings were chosen on other trainings, with choosing/fitting.py. The rules were
+revised after seeds 7 and 8 of the GPT, so the table has other seeds.
 
 `make bench` leaves this script out: its runs are stored.
 """
@@ -139,7 +140,7 @@ def main() -> None:
     parser.add_argument("--cifar", type=Path, help="the folder with CIFAR-10")
     parser.add_argument("--scripts", nargs="+", choices=SCRIPTS, default=list(SCRIPTS))
     parser.add_argument("--methods", nargs="+", default=["ddp", *METHODS])
-    parser.add_argument("--seeds", nargs="+", type=int, default=[7, 8])
+    parser.add_argument("--seeds", nargs="+", type=int, default=[9, 10])
     parser.add_argument("--results", type=Path, default=HERE.parent / "results/bare_names.jsonl")
     options = parser.parse_args()
     rows = StoredRows(options.results.resolve())

@@ -35,7 +35,7 @@ def test_a_sparse_rule_sends_less_than_a_sixth(kind, ranks):
 
 
 def test_only_adam_below_a_high_rate_gets_longer_steps():
-    scales = [fitted(GTopK, Facts(ranks=4, rate=rate)).lr_scale for rate in (0, 0.01, 0.2, 0.5)]
+    scales = [fitted(GTopK, Facts(ranks=4, rate=rate)).lr_scale for rate in (0, 0.01, 0.13, 0.2)]
     assert scales == [1, 2, 1.5, 1]
 
 

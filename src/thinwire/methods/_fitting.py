@@ -37,11 +37,8 @@ _SHORT = 500
 _LONGEST_ROUND = 20
 """Longer rounds haven't been measured with LoRA, whose two factors are averaged separately."""
 
-_HIGHEST_RATE = 0.3
-"""`lr_scale` raises `Facts.rate` no further. Trainings near it are at their best rate already."""
-
-_MOMENTUM_RATE = 0.2
-"""Above this `Facts.rate`, outer momentum raises the loss."""
+_HIGH_RATE = 0.1
+"""Above this `Facts.rate`, a transformer is near the highest learning rate that it bears."""
 
 ALL_LINKS_FAST = 4
 """Up to this many ranks, SAPS counts every link as fast, and needn't know the rates."""
@@ -71,13 +68,18 @@ class Facts:
         """How many times less it may exchange than a short training."""
         return max(1.0, math.sqrt(self.steps / (_SHORT * max(self.ranks - 1, 1))))
 
+    @property
+    def headroom(self) -> float:
+        """How many times longer Adam's local steps may be made without a risk to the training."""
+        return _HIGH_RATE * math.sqrt(self.ranks) / self.rate if self.rate else math.inf
+
 
 def _lr_scale(facts: Facts, outer_gain: float = 1.0) -> Settings:
     """Adam divides a step by the gradient's size, and one rank's gradient has √P times the noise of
     the mean. So its local steps are that much shorter than DDP's. SGD's are not."""
     if not facts.rate:
         return {}
-    scale = round(min(math.sqrt(facts.ranks), _HIGHEST_RATE / facts.rate, 3) / outer_gain, 1)
+    scale = round(min(math.sqrt(facts.ranks), facts.headroom, 3) / outer_gain, 1)
     return {"lr_scale": scale} if scale > 1 else {}
 
 
@@ -125,20 +127,21 @@ def _adsp(facts: Facts) -> Settings:
 
 
 def _ashl(facts: Facts) -> Settings:
-    return {"coarse": min(round(4 * facts.saving), ASHL.coarse)} | _lr_scale(facts)
+    """Replies are dense, so fine cycles of two steps would send up to half of DDP's bytes."""
+    return {"coarse": min(round(4 * facts.saving), ASHL.coarse), "fine": 3} | _lr_scale(facts)
 
 
 def _diloco(facts: Facts) -> Settings:
     every = min(round(4 * facts.saving), _LONGEST_ROUND)
-    outer = outer_settings(facts.steps / every or math.inf, facts.rate)
+    outer = outer_settings(facts.steps / every or math.inf, facts.headroom)
     bits = {"up": "int8"} | ({"down": "int8"} if facts.ranks > 2 else {})
     gain = outer["outer_lr"] / (1 - outer["outer_momentum"])
     return {"every": every} | outer | bits | _lr_scale(facts, gain)
 
 
-def outer_settings(rounds: float, rate: float = 0.0) -> Settings:
-    """An outer optimizer that doesn't overshoot in so many rounds, at this `Facts.rate`."""
-    if rounds < 10 or rate > _MOMENTUM_RATE:
+def outer_settings(rounds: float, headroom: float = math.inf) -> Settings:
+    """An outer optimizer that doesn't overshoot in so many rounds, with this `Facts.headroom`."""
+    if rounds < 10 or headroom < 1:
         return {"outer_lr": 1.0, "outer_momentum": 0.0}
     return {"outer_lr": 0.85, "outer_momentum": 0.3}
 
@@ -168,7 +171,7 @@ def steps_needed(kind: type[Method], facts: Facts) -> int:
     per_rank = {ODSGD: 0, SAPS: 200, ADSP: 200, ASHL: 200}.get(kind, 40)
     if facts.on_buckets:
         per_rank = _SHORT
-    elif 0 < facts.rate * math.sqrt(facts.ranks) <= _HIGHEST_RATE:  # `lr_scale` makes up for most
+    elif 0 < facts.rate <= _HIGH_RATE:  # `lr_scale` makes up for most
         per_rank = min(per_rank, 20)
     return per_rank * (facts.ranks - 1)
 
