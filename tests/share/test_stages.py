@@ -1,4 +1,4 @@
-"""Scripts whose cost differs from stage to stage or from module to module, in simulated time."""
+"""Scripts whose passes differ from stage to stage, or whose modules differ in cost."""
 
 import pytest
 from share_lab import Lab
@@ -74,3 +74,21 @@ def test_the_shares_of_several_modules_go_by_their_times(lab, tmp_path):
     result = lab.run(tmp_path, COSTLY, script, parts=None, rate=1e8)
     assert result.gain > 1.1
     assert result.part() == pytest.approx(1 - 1 / result.gain, abs=0.02)
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+def test_a_native_object_that_the_first_pass_makes_keeps_the_joiner(lab, tmp_path):
+    script = """
+        import threading
+        class Lazy(nn.Linear):
+            def forward(self, x):
+                with vars(self).setdefault("lock", threading.Lock()):
+                    return super().forward(x)
+        optimizer = torch.optim.SGD(track(net := Lazy(4, 4)).parameters(), 0.1)
+        for _ in range(7):
+            net(torch.randn(8, 4)).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    """
+    lab.run(tmp_path, script).is_pythons()

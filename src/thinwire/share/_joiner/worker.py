@@ -20,6 +20,7 @@ from thinwire.share._errors import SurpriseError, log_error
 from thinwire.share._joiner.exchange import Answer, EffectsError, Exchange
 from thinwire.share._memory.copies import lock_pages
 from thinwire.share._script.devices import finished
+from thinwire.share._script.fingerprints import fingerprint_of
 from thinwire.share._script.following import (
     Changes,
     apply_changes,
@@ -106,7 +107,7 @@ class Worker:
         self._given: dict[int, list[torch.Tensor]] = {}  # each group's checksums
         self._after: list[torch.Tensor] = []  # those after the present task's pass
         self._outdated: dict[Path, None] = {}  # what has changed on the first host, unsent
-        self._own_lists: set[Path] = set()  # which each host's pass fills for itself
+        self._own_paths: set[Path] = set()  # which each host's pass makes or fills for itself
         self._is_stale = True
         self._broken: Exception | None = None
         self._may_overlap: bool | None = None
@@ -325,7 +326,7 @@ class Worker:
         for path in self._outdated.keys() & {*changes.values, *changes.unsent}:
             del self._outdated[path]
         for path, unsent in changes.unsent.items():
-            if path not in self._own_lists and hide_if_outdated(self.state, path, unsent):
+            if path not in self._own_paths and hide_if_outdated(self.state, path, unsent):
                 self._outdated[path] = None
         if changes.values or changes.unsent or changes.blocks or changes.trained is not None:
             self.read_state()
@@ -390,5 +391,9 @@ class Worker:
         before = self.state
         self.read_state()
         changes = before.changes(self.state)
-        self._own_lists = {path for path, mark in changes.items() if isinstance(mark, Items)}
+        self._own_paths = {path for path, mark in changes.items() if isinstance(mark, Items)}
+        for path in self.state.identities.keys() - before.identities.keys():
+            with log.tolerating("describing what the warm-up has made"):
+                if fingerprint_of(self.state.get(path)) is None:  # such as a kernel's handle
+                    self._own_paths.add(path)
         self.clear_gradients()

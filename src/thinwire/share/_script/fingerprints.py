@@ -192,5 +192,5 @@ def _parts_of_object(value: Any, depth: int) -> Iterator[Any]:
                 yield from _parts_of_all([name, attribute], depth)
     elif kind is not torch.device and " at 0x" not in (text := repr(value)):
         yield text  # that of a dtype, a path or a pattern
-    elif not depth and kind is not torch.device:
-        yield None  # native code keeps its content
+    elif not depth and kind.__module__.partition(".")[0] != "torch":
+        yield None  # native code keeps its content. That of TorchScript has marks
