@@ -177,7 +177,7 @@ def _uses_tf32(device: torch.device, has_conv: bool, has_rnn: bool) -> bool:
         return False
     if not hasattr(cudnn, "conv"):  # before torch 2.9. Later ones may refuse to tell these
         in_products = bool(torch.backends.cuda.matmul.allow_tf32)
-        return in_products or ((has_conv or has_rnn) and cudnn.allow_tf32)
+        return in_products or ((has_conv or has_rnn) and bool(cudnn.allow_tf32))
     return (
         torch.backends.cuda.matmul.fp32_precision == "tf32"
         or (has_conv and cudnn.conv.fp32_precision == "tf32")

@@ -48,8 +48,11 @@ class Placeholder:
         raise unfollowed(self._name_of_path)
 
     __call__ = __iter__ = __len__ = __contains__ = __getitem__ = __setitem__ = _refuse
-    __eq__ = __str__ = __enter__ = __exit__ = __fspath__ = _refuse
+    __eq__ = __enter__ = __exit__ = __fspath__ = _refuse
     __hash__ = object.__hash__
+
+    def __str__(self) -> str:
+        self._refuse()
 
     def __bool__(self) -> bool:
         return self._is_true

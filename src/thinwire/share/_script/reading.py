@@ -13,7 +13,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -405,8 +405,9 @@ class Reading:
                 self._mark(path, value, Drawn(value))
         elif isinstance(value, type):
             self.identities[path] = value
-            if is_of_script(value.__module__) and not issubclass(value, nn.Module | Enum):
-                self._add_class(value)
+            defined = cast(type, value)
+            if is_of_script(defined.__module__) and not issubclass(defined, nn.Module | Enum):
+                self._add_class(defined)
         elif isinstance(value, types.ModuleType):
             if is_of_script(value.__name__):
                 self._add_namespace(path, value)
