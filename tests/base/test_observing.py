@@ -13,6 +13,7 @@ from rich.console import Console
 from thinwire._base.observing import LastingStream, Observer, tell
 
 
+@pytest.mark.survives("no ink")
 def test_a_failure_is_told_once_and_later_calls_do_nothing(capsys: pytest.CaptureFixture[str]):
     calls: list[int] = []
 

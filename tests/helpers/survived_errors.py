@@ -48,7 +48,7 @@ def pytest_runtest_call(item):
     fixtures = getattr(item, "funcargs", {})
     if "_state_folders" not in fixtures:  # a doctest of src
         return (yield)
-    folders = [fixtures["_state_folders"], os.environ["XDG_STATE_HOME"]]
+    folders = [fixtures["_state_folders"], os.environ.get("XDG_STATE_HOME", "")]
     try:
         result = yield
     finally:

@@ -24,7 +24,7 @@ CASES = [
     ("decoder", 32, "adamw", "alone", {}),
     ("decoder", 8, "adamw", "ssgd", {}),
     ("decoder", 1, "adamw", "diloco", {"every": 2}),
-    ("decoder", 1, "adamw", "topk", {}),
+    ("decoder", 1, "adamw", "topk", {"density": 0.01}),
     ("decoder", 4, "adamw", "streaming", {"every": 2, "fragments": 2}),
     ("lora", 8, "adamw", "sparseloco", {"every": 2}),
     ("cnn", 32, "sgd", "ddp", {}),

@@ -219,6 +219,7 @@ def traceback_of(pc):
 @pytest.mark.slow
 @pytest.mark.distributed
 @pytest.mark.parametrize("name", SCRIPTS)
+@pytest.mark.survives("cannot be multiplied")
 def test_a_failing_script_has_pythons_traceback_and_a_report_that_says_so(tmp_path, request, name):
     if name == "trainer":
         request.getfixturevalue("frameworks")

@@ -210,6 +210,7 @@ def test_unequal_joiners_all_add_their_speed(share):
     assert result.figures["evaluated"].keys() == {"first", "bob", "carol"}
 
 
+@pytest.mark.survives("OutOfMemoryError")
 def test_the_first_host_computes_the_batches_of_a_joiner_in_trouble(share):
     script = """
         def evaluated(self, x, z):

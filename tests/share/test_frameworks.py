@@ -216,6 +216,7 @@ DIVIDED = {
 
 
 @pytest.mark.parametrize("name", DIVIDED)
+@pytest.mark.survives("RuntimeError: CUDA out of memory")
 def test_a_trainer_with(share, name):
     share(DIVIDED[name]).is_pythons()
 

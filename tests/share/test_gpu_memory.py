@@ -109,6 +109,7 @@ def test_a_peak_inside_each_pass_counts_also_below_an_earlier_one(share):
 
 @on_gpu
 @pytest.mark.parametrize("is_windows", [True, False])
+@pytest.mark.survives("OutOfMemoryError")
 def test_a_joiner_whose_driver_spills_gets_smaller_pieces(share, is_windows):
     script = f"""
         from thinwire.share._script import devices

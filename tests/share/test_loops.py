@@ -400,6 +400,7 @@ def test_fixed_parts_wait_for_a_joiner_whose_task_the_first_host_has_withdrawn(s
     assert result.part() == pytest.approx(16 / 20 / 2)
 
 
+@pytest.mark.survives("OutOfMemoryError")
 def test_a_joiner_with_less_memory_gets_fewer_rows(share):
     result = share("""
         class Model(Net):

@@ -173,6 +173,7 @@ def test_frames_wait_behind_a_copy_that_is_under_way(hosts):
 
 
 @pytest.mark.parametrize("failing", ["grow", "map"])
+@pytest.mark.survives("MemoryError")
 def test_after_the_system_has_refused_memory_the_connection_serves(hosts, monkeypatch, failing):
     def refuse(*_):
         raise OSError("no memory for you")
