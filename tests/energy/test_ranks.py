@@ -101,6 +101,7 @@ def own_loop(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("where", ["finding", "read", "notes"])
+@pytest.mark.survives("a bug in a driver")
 def test_a_meter_that_raises_does_not_end_the_training(where, tmp_path, monkeypatch):
     def broken():
         raise KeyError("a bug in a driver")

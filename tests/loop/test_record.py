@@ -230,6 +230,7 @@ def broken(*_: object) -> None:
 
 @pytest.mark.parametrize("name", ["digest", "event_writer", "RunView.feed", "RunView.tell"])
 @pytest.mark.support("Starting and ending", "TensorBoard, progress or counters fail", "works")
+@pytest.mark.survives("not today|No space left")
 def test_a_training_ends_well_whatever_that_observes_it_breaks(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
@@ -243,6 +244,7 @@ def test_a_training_ends_well_whatever_that_observes_it_breaks(
     assert told.count("but training continues") == 1, told
 
 
+@pytest.mark.survives("FileNotFoundError")
 def test_a_record_that_is_deleted_meanwhile_is_not_begun_again(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ):

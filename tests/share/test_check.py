@@ -246,6 +246,7 @@ def test_only_noise_that_a_joiner_cannot_repeat_costs_an_extra_pass(share, train
 
 
 @needs_card
+@pytest.mark.survives("device-side assert")
 def test_a_cut_that_kills_a_joiners_card_is_not_tried_again(share):
     script = """
         from simulated_card import simulate_card

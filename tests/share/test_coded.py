@@ -412,6 +412,7 @@ def test_wrong_products_are_noticed_and_the_script_trains_alone(monkeypatch):
     assert hosts.lines[-1].startswith("nothing was coded")
 
 
+@pytest.mark.survives("OutOfMemoryError")
 def test_a_joiner_without_memory_says_so_on_both_machines(monkeypatch):
     def no_memory(*_):
         raise torch.OutOfMemoryError("the card\x1b is full")

@@ -179,6 +179,7 @@ OUT_OF_MEMORY = FAILING.replace("ERROR", "torch.OutOfMemoryError('CUDA out of me
 
 
 @pytest.mark.parametrize("first", [25, 26], ids=["first host", "joiner"])
+@pytest.mark.survives("OutOfMemoryError")
 def test_a_caught_error_costs_what_it_costs_on_one_pc_and_names_its_batch(share, first):
     script = f"""
         for call in range(48):
@@ -197,6 +198,7 @@ def test_a_caught_error_costs_what_it_costs_on_one_pc_and_names_its_batch(share,
     result.is_pythons(part=0.15, says=f"the backward pass of batch {first + 1} (line ")
 
 
+@pytest.mark.survives("OutOfMemoryError")
 def test_half_a_gradient_does_not_count_if_the_handler_would_have_cleared_it(share):
     script = """
         for call in range(48):
@@ -212,6 +214,7 @@ def test_half_a_gradient_does_not_count_if_the_handler_would_have_cleared_it(sha
 
 
 @pytest.mark.parametrize("failing", [25, 26])
+@pytest.mark.survives("returned nan values")
 def test_anomaly_detection_around_backward_reaches_a_pass_that_waits(share, failing):
     script = f"""
         Full.backward = staticmethod(lambda _, x: x * torch.nan if x.shape[1] > 1 else x)
@@ -243,6 +246,7 @@ def test_a_try_alone_ends_no_whole_calls(share):
 
 
 @pytest.mark.parametrize(("window", "failing"), [(4, 25), (4, 26), (1, 26)])
+@pytest.mark.survives("ValueError: wrong")
 def test_an_error_that_the_script_would_not_catch_ends_it(share, window, failing):
     """The handler around the step must not get it, and the one around the loop must."""
     script = f"""
@@ -309,6 +313,7 @@ def test_a_waiting_pass_ends_before_an_adapter_is_merged(share, write):
     assert "warning" not in result.output
 
 
+@pytest.mark.survives("modified by an inplace")
 def test_a_write_that_nothing_announces_is_named(share):
     result = share(MERGING.replace("WRITE", "torch._foreach_add_([weight], [change])"))
     assert result.output.count("has written to 0.base.weight before the backward pass of") == 1

@@ -189,6 +189,7 @@ def test_a_layer_that_one_loss_misses_is_noticed_where_the_script_names_weights(
 
 
 @pytest.mark.parametrize("fault", ["x * torch.nan", "1 / 0"])
+@pytest.mark.survives("ZeroDivisionError")
 def test_a_takeover_in_the_middle_of_backward_has_the_joiners_masks(share, fault):
     script = """
         class Fault(torch.autograd.Function):

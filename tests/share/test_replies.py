@@ -69,6 +69,7 @@ def lab():
 @pytest.mark.slow
 @pytest.mark.distributed
 @pytest.mark.parametrize("name", ["Verdict", "RowsOutputs", "InputGradients"])
+@pytest.mark.survives("MalformedError")
 def test_only_the_joiner_that_sends_a_wrong_reply_is_dismissed(lab, tmp_path, name):
     script = f"""
         from thinwire.share._joiner import requests
