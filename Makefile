@@ -33,6 +33,8 @@ DOCTESTS := --doctest-modules --ignore src/thinwire/integrations --ignore src/th
 	--ignore tests/stored/image_runs.py
 # tests/first_tier.txt says which slow tests are not in the second tier.
 SUITE := $(PYTEST) $(SHARED) -r fEs $(DOCTESTS) tests src
+# Collecting all other files would take as long as dozens of these tests.
+DEVICE_TESTS = $(sort $(shell grep -rl --include 'test_*.py' 'mark\.device' tests))
 # `make test-oldest` takes the floors of pyproject.toml, or else VERSIONS and the newest of the rest.
 # Only `share` takes a torch below 2.9.
 VERSIONS ?=
@@ -43,7 +45,7 @@ UV_PIP = $(OTHER_VENV)/bin/uv pip install --python $(OTHER_VENV)/bin/python
 VERSION_TESTS ?= tests/test_docs.py tests/share tests/split tests/integrations tests/run/test_unedited.py \
 	-k "not test_docs or (commands_of_a_page and tutorials)"
 
-.PHONY: help install demo compare test test-all test-rest test-share test-oldest test-old-share test-windows unit lint check format docs site figures bench clean
+.PHONY: help install demo compare test test-all test-rest test-cuda test-share test-oldest test-old-share test-windows unit lint check format docs site figures bench clean
 .DEFAULT_GOAL := help
 
 help: ## this list
@@ -58,13 +60,16 @@ compare: $(RUNTIME) ## compare training methods on a simulated cluster; ARGS="--
 	$(BIN)/thinwire compare $(ARGS)
 
 test: $(READY) ## all fast tests, share with real processes, stored files, tutorials, and something real of every package
-	$(SUITE) -m "not second_tier" $(ARGS)
+	$(SUITE) -m "not second_tier and not device" $(ARGS)
 
 test-all: $(READY) ## everything that must pass: all tests, doctests, the code in README and docs
 	$(SUITE) $(ARGS)
 
-test-rest: $(READY) ## only what test-all runs beyond test
+test-rest: $(READY) ## only what test-all runs beyond test and test-cuda
 	$(SUITE) -m second_tier $(ARGS)
+
+test-cuda: $(READY) ## the tests marked device: on real GPUs if there are some, else on tests/cuda_standin
+	$(PYTEST) -n 2 --dist loadfile -r fEs -m device $(DEVICE_TESTS) $(ARGS)
 
 test-share: $(READY) ## only the tests of share, join and demo; ARGS="-k devices" chooses among them
 	$(PYTEST) $(SHARED) -r fEs tests/share tests/hosts $(ARGS)

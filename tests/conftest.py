@@ -22,7 +22,7 @@ import pytest
 from _pytest.assertion import rewrite
 
 HERE = Path(__file__).parent
-sys.path.append(str(HERE / "helpers"))
+sys.path += [str(HERE / "helpers"), str(HERE / "cuda_standin")]
 
 
 def module_at(file: Path) -> ModuleType:
@@ -49,8 +49,9 @@ else:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """A survived error fails its test."""
+    """A survived error fails its test, and a test marked `device` gets GPUs."""
     config.pluginmanager.import_plugin("survived_errors")
+    config.pluginmanager.import_plugin("gpus")
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:
@@ -59,9 +60,8 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)
     if hasattr(signal, "SIGHUP"):  # the same under nohup
         signal.signal(signal.SIGHUP, signal.SIG_DFL)
-    if session.config.option.markexpr != "device":
-        # Examples and frameworks take any card that they see, and tests expect the CPU's bits.
-        os.environ["CUDA_VISIBLE_DEVICES"] = ""
+    # Examples and frameworks take any card that they see, and tests expect the CPU's bits.
+    os.environ["CUDA_VISIBLE_DEVICES"] = ""
     # With torch and all tests in memory, the default of 700 spends a tenth of the time collecting.
     gc.set_threshold(50_000)
     programs.install()
@@ -103,7 +103,7 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Where a mark says so, the programs of a test and of all its fixtures start warm."""
-    programs.active = any(item.get_closest_marker(m) for m in ("distributed", "warm"))
+    programs.active = any(item.get_closest_marker(m) for m in ("distributed", "warm", "device"))
 
 
 @pytest.fixture(scope="session")

@@ -240,7 +240,7 @@ def test_every_dependency_is_imported_and_every_import_is_a_dependency():
 
 @pytest.mark.slow
 def test_tests_and_benchmarks_need_no_more_than_the_installed_extras():
-    allowed = requirements(INSTALLED)
+    allowed = [*requirements(INSTALLED), "triton"]  # which comes with torch's build for CUDA
     folders = [HOUSE / name for name in ("tests", "benchmarks", "tools", "examples")]
     own = [path.stem for folder in folders for path in folder.rglob("*.py")]
     own += [path.parent.name for path in HOUSE.glob("benchmarks/*/*.py")]

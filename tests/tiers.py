@@ -1,6 +1,7 @@
 """Which tests `make test` runs, and which cases CI leaves to `make test-all`.
 
-The first tier has all fast tests, and the others that first_tier.txt names.
+The first tier has all fast tests, and the others that first_tier.txt names. The tests that are
+marked `device` are a tier of their own.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ def mark_second_tier(config: pytest.Config, items: list[pytest.Item]) -> None:
             raise pytest.UsageError(f"{item.nodeid}: mark it slow, and leave the tier to {LIST}")
         is_fast = not marks & {"slow", "distributed", "device"}
         is_first = is_fast or any(covers(entry, item.nodeid) for entry in entries)
-        if not is_first:
+        if not is_first and "device" not in marks:
             item.add_marker(pytest.mark.second_tier)
         config.stash[COLLECTED].append(Collected(item.nodeid, is_fast, is_first))
 

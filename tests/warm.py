@@ -16,7 +16,8 @@ elsewhere than on Linux. Folders may be added to `PYTHONPATH`, also with a `site
 they hide a loaded module.
 
 Frameworks cost five seconds more. Within `programs.with_frameworks()`, programs come from a second
-server that has imported them, too.
+server that has imported them, too. Within `programs.with_gpus()`, they come from servers that see
+the GPUs and haven't started CUDA, which no fork could use then.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NoReturn
 
-__all__ = ["programs"]
+__all__ = ["programs", "without_starting_cuda"]
 
 ELASTIC = "torch.distributed.elastic"
 LIBRARIES = (
@@ -68,6 +69,8 @@ LIBRARIES = (
 FRAMEWORKS = ("peft", "peft.tuners.lora.bnb", "torchmetrics", "datasets")
 """What the trainers spend their import on. They themselves stay out: Lightning reads its rank on
 import, and thinwire patches and recognizes them by their import."""
+STARTS_CUDA = "peft.tuners.lora.bnb"
+"""bitsandbytes asks for the properties of a GPU when it is imported."""
 SETTLED = ("PYTHON", "OMP_", "MKL_", "GOMP_", "LD_", "MALLOC_", "GLIBC_", "TORCH_", "LC_",
            "LANG", "LOGLEVEL", "NUMBA_")  # fmt: skip
 """Variables that are read when an interpreter starts or a library is imported."""
@@ -111,7 +114,8 @@ class Server:
     def __init__(self, line: socket.socket | None = None):
         self.active = True
         self._line = line
-        self._frameworks: dict[frozenset[str], socket.socket] = {}
+        self._others: dict[tuple[Any, ...], socket.socket] = {}
+        self._has_gpus = False
         self._servers: list[subprocess.Popen[bytes]] = []
         self._owner = os.getpid()
         self._lock = threading.Lock()
@@ -134,12 +138,30 @@ class Server:
     def with_frameworks(self) -> Iterator[None]:
         """Within, programs have FRAMEWORKS imported as well."""
         self.begin()
+        libraries = tuple(x for x in FRAMEWORKS if not (self._has_gpus and x == STARTS_CUDA))
+        with self._other_server(True, libraries, SETTLED_BY_FRAMEWORKS):
+            yield
+
+    @contextlib.contextmanager
+    def with_gpus(self) -> Iterator[None]:
+        """Within, programs come from a server that was started with the present variables."""
+        self._has_gpus = True
+        try:
+            with self._other_server(False, LIBRARIES, SETTLED):
+                yield
+        finally:
+            self._has_gpus = False
+
+    @contextlib.contextmanager
+    def _other_server(
+        self, warm: bool, libraries: tuple[str, ...], names: tuple[str, ...]
+    ) -> Iterator[None]:
         plain = self._line, self._names, self._settled
-        settled = _settled(os.environ, SETTLED_BY_FRAMEWORKS)
-        if settled not in self._frameworks:
-            self._frameworks[settled] = self._server(True, FRAMEWORKS)
-        self._line = self._frameworks[settled]
-        self._names, self._settled = SETTLED_BY_FRAMEWORKS, settled
+        settled = _settled(os.environ, names)
+        if (libraries, settled) not in self._others:
+            self._others[libraries, settled] = self._server(warm, libraries)
+        self._line = self._others[libraries, settled]
+        self._names, self._settled = names, settled
         try:
             yield
         finally:
@@ -224,12 +246,14 @@ class Server:
         return bool(known) and executable == sys.executable and alike
 
 
-def _options(command: list[str]) -> tuple[bool, list[str]]:
-    """Whether output is to be unbuffered, and the program's words; options of this interpreter's
+def _options(command: list[str]) -> tuple[list[str], list[str]]:
+    """The options that a copy can follow, and the program's words; options of this interpreter's
     own are those of the other, too."""
     known = ["-u", *subprocess._args_from_interpreter_flags()]  # pyright: ignore[reportAttributeAccessIssue]
+    if command[1:3] == ["-P", "-c"]:  # as thinwire asks torch for its GPUs
+        known.append("-P")
     start = next((i for i, word in enumerate(command) if i and word not in known), len(command))
-    return "-u" in command[1:start], command[start:]
+    return command[1:start], command[start:]
 
 
 def _settled(variables: Any, names: tuple[str, ...]) -> frozenset[str]:
@@ -283,9 +307,10 @@ def main(orders: int, libraries: Sequence[str]) -> NoReturn:
     """The server of a whole run of tests."""
     signal.pthread_sigmask(signal.SIG_BLOCK, HELD)
     gc.set_threshold(YOUNG_OBJECTS)
-    for name in libraries:
-        importlib.import_module(name)
-    _do_first_uses()
+    with without_starting_cuda():
+        for name in libraries:
+            importlib.import_module(name)
+        _do_first_uses()
     for finalizer in list(vars(weakref.finalize)["_registry"]):
         finalizer.atexit = False  # or each program unregisters torch's operators at its end
     gc.collect()
@@ -296,6 +321,16 @@ def main(orders: int, libraries: Sequence[str]) -> NoReturn:
     line = socket.socket(fileno=orders)
     _detach(line)
     _serve(line)
+
+
+@contextlib.contextmanager
+def without_starting_cuda() -> Iterator[None]:
+    """Within, `torch.cuda.is_available()` asks NVML, so that later forks can still use CUDA."""
+    os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
+    try:
+        yield
+    finally:
+        os.environ.pop("PYTORCH_NVML_BASED_CUDA_CHECK", None)
 
 
 def _do_first_uses() -> None:
@@ -456,8 +491,8 @@ def _execve(execve: Any, path: Any, args: Sequence[Any], env: Any) -> NoReturn:
 def _become(command: list[str]) -> NoReturn:
     """Be what the interpreter would be with these words, to the end of the process."""
     sys.path[:] = [*(added := _added_folders(os.environ)), *PATH]
-    unbuffered, words = _options(command)
-    _streams(unbuffered or bool(os.environ.get("PYTHONUNBUFFERED")))
+    options, words = _options(command)
+    _streams("-u" in options or bool(os.environ.get("PYTHONUNBUFFERED")))
     sys.orig_argv = command
     main = sys.modules["__main__"] = ModuleType("__main__")
     main.__dict__["__builtins__"] = __builtins__
@@ -466,7 +501,7 @@ def _become(command: list[str]) -> NoReturn:
         if any(Path(folder, "sitecustomize.py").exists() for folder in added):
             sys.modules.pop("sitecustomize", None)
             importlib.import_module("sitecustomize")
-        _run(words, main)
+        _run(words, main, has_safe_path="-P" in options)
         code = 0
     except SystemExit as end:
         code = end.code
@@ -490,7 +525,7 @@ def _become(command: list[str]) -> NoReturn:
     os._exit(code)
 
 
-def _run(words: list[str], main: ModuleType) -> None:
+def _run(words: list[str], main: ModuleType, has_safe_path: bool) -> None:
     what, *rest = words
     names = main.__dict__
     if what == "-m":
@@ -500,7 +535,8 @@ def _run(words: list[str], main: ModuleType) -> None:
         return
     if what == "-c":
         sys.argv = ["-c", *rest[1:]]
-        sys.path.insert(0, "")
+        if not has_safe_path:
+            sys.path.insert(0, "")
         exec(compile(rest[0], "<string>", "exec", dont_inherit=True), names)
         return
     sys.argv = words

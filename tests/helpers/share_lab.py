@@ -8,6 +8,7 @@ That link is the first host's, and all remote joiners share it.
 
 With `local=True`, or a list of names, joiners use shared memory as those of `--devices` do, also
 for the smallest tensors. `SHARE_LAB_LOCAL=1` makes that the default of all runs in real time.
+`variables={"bob": {...}}` adds to the environment of a host.
 """
 
 import builtins
@@ -181,13 +182,14 @@ def _weights(models):
     return torch.cat([param.detach().cpu().double().flatten() for param in params])
 
 
-def _fork(folder, host, around, rate=None, has_local=False):
+def _fork(folder, host, around, rate=None, has_local=False, variables=None):
     if pid := os.fork():
         return pid
     try:
         signal.alarm(DEADLINE)
         torch.set_num_threads(1)  # else autograd's threads race to make the child's thread pool
         os.chdir(folder / host)
+        os.environ.update((variables or {}).get(host, {}))
         log.attach(log.path(), host)
         output = os.open(folder / f"{host}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         for stream in (1, 2):
@@ -238,6 +240,7 @@ def _run(folder, settings, restart):
     from thinwire.share._settings import Sharing
 
     rate = settings.pop("rate", None)
+    fork = functools.partial(_fork, folder, variables=settings.pop("variables", None))
     listeners = {
         n: socket.create_server(("127.0.0.1", 0)) for n in JOINERS[: settings["hosts"] - 1]
     }
@@ -281,13 +284,13 @@ def _run(folder, settings, restart):
 
         own = handles[name].pop() if handles.get(name) else None
         joiner = functools.partial(Joiner, connect, say, leave, handles=own)
-        return _fork(folder, name, joiner, rate, bool(local))
+        return fork(name, joiner, rate, bool(local))
 
-    codes = [os.waitpid(_fork(folder, "python", lambda **_: contextlib.nullcontext(), rate), 0)[1]]
+    codes = [os.waitpid(fork("python", lambda **_: contextlib.nullcontext(), rate), 0)[1]]
     if codes[0]:
         return codes
     joiners = {join(name): name for name in listeners}
-    leader = _fork(folder, "first", first, rate, bool(local))
+    leader = fork("first", first, rate, bool(local))
     while (event := os.wait())[0] != leader:
         name = joiners.pop(event[0])
         if os.waitstatus_to_exitcode(event[1]) == 1:
@@ -305,6 +308,7 @@ def _run(folder, settings, restart):
 
 
 if __name__ == "__main__":
+    sys.path.append(str(Path(__file__).parents[1] / "cuda_standin"))
     torch.set_num_threads(1)
     with contextlib.redirect_stdout(sys.stderr):
         exec(sys.argv[1])
