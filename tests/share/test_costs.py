@@ -248,7 +248,7 @@ def test_costly_checks_after_frequent_evaluations_end_the_sharing(share):
 
 
 def test_the_wait_for_queued_steps_is_no_part_of_an_evaluations_pause(share):
-    result = share(EVALUATING.format(seconds=0.8, steps=90))
+    result = share(EVALUATING.format(seconds=0.8, steps=90))  # before a nap, which has no events
     assert result.figures["unshared"]["pauses"] < 1.5  # the last pause is by the host's time
 
 

@@ -37,7 +37,7 @@ def train(net, steps, window=1):
 def count_routed():
     passes = ENGINE.pool.clock
     plain = Router._find_calls
-    Router._find_calls = lambda *x: print("routed", passes.passes, x[0]._is_asleep) or plain(*x)
+    Router._find_calls = lambda *x: print("routed", passes.passes) or plain(*x)
 
 if HOST == "first":
     count_routed()
@@ -138,16 +138,18 @@ def has_shared(result):
     return any(stretches[-len(stretches) // 10 :])
 
 
-def test_a_rest_ends_on_time(share):
+def test_a_rest_is_spent_napping_and_ends_on_time(share):
     result = share(REST.replace("END", "190") + "train(net, 5, window=2)")
     assert result.error < 1e-4
-    assert all(f"routed {number} False" in result.output for number in range(186, 192))
+    assert len([number for number in routed(result) if 100 < number < 190]) < 45
+    assert set(range(186, 210)).issubset(routed(result))
     assert has_shared(result)
 
 
-def test_windows_that_grow_during_a_rest_end_it(share):
+def test_windows_that_grow_during_a_nap_end_the_rest(share):
     result = share(REST.replace("END", "5000") + "train(net, 25, window=4)")
     assert result.error < 1e-4
+    assert len([number for number in routed(result) if 100 < number < 200]) < 50
     assert has_shared(result)
 
 
@@ -160,5 +162,4 @@ def test_a_joiner_too_slow_for_offloading_does_not_keep_the_router_awake(share):
     """
     result = share(script)
     assert result.error < 1e-4
-    awake = [number for number in routed(result) if f"routed {number} False" in result.output]
-    assert len([number for number in awake if number > 100]) < 100
+    assert len([number for number in routed(result) if number > 100]) < 100

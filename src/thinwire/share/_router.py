@@ -58,8 +58,8 @@ class Router:
 
     `on_call` marks the call's outputs in autograd's graph. `on_backward` finds those marks again,
     runs the pass inside the ways' contexts, and ends the step in the pool. While the scheduler
-    allows it, the router *sleeps*: it then lets calls through unmarked. While nobody has joined,
-    a `Nap` takes the calls and passes before they come here.
+    allows it, the router *sleeps*: it then lets calls through unmarked. If nobody can help for a
+    while, a `Nap` takes the calls and passes before they come here.
 
     Attributes:
         is_observed: Whether the outlook still needs all calls to come here.
@@ -171,7 +171,7 @@ class Router:
                 log_error("reading the model", error)
                 self._pool.keep_alone(model_name(module), error)
             self._is_asleep = False
-            self._nap.is_on = False
+            self._nap.end()
         return self._models[id(module)]
 
     def _leave_last(self, ways: ModelWays | None) -> None:
@@ -214,7 +214,7 @@ class Router:
         roots = tensors_of([arguments.get("tensors"), arguments.get("outputs")])
         scaler, loss = self._nap.scaled or (None, roots[0] if roots else None)
         self._nap.scaled = None
-        self._nap.is_on = False
+        self._nap.end()
         is_first = not pool.has_begun
         if roots:
             pool.begin(roots[0].device)
@@ -235,9 +235,10 @@ class Router:
         if ended and is_first:  # which is slow for other reasons
             ended = dataclasses.replace(ended, kind=None)
         pool.end_pass(backward.works, backward.loss, ended)
-        for ways in self._all_ways():
-            ways.explain()
-        self._choose_sleep()
+        if not self._nap.is_settling:
+            for ways in self._all_ways():
+                ways.explain()
+            self._choose_sleep()
         self._gaps.open(roots[0].device if roots else None)
         return result
 
@@ -296,14 +297,16 @@ class Router:
             return
         workloads = (workload for ways in models for workload in ways.next_workloads())
         rests = [workload.rest for workload in workloads] if pool.peers else []
-        if not pool.scheduler.may_sleep(rests):
+        if not pool.scheduler.may_sleep(rests) or (pool.peers and self._nap.needs_look):
             return
         self._is_asleep = True
         self._recent.clear()
         if not has_slept:  # the ways have yet to see what becomes of a watched pass's gradient
             return
-        if not pool.peers and pool.clock.passes > _FIRST_PASSES and not self.is_observed():
-            self._nap.is_on = True
+        if pool.peers:
+            self._nap.allow(min((rest.until if rest else 0 for rest in rests), default=0))
+        elif pool.clock.passes > _FIRST_PASSES and not self.is_observed():
+            self._nap.begin_without_joiners()
 
     # The script's optimizers.
 
@@ -328,10 +331,12 @@ class Router:
 
     def on_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         """A hook after each optimizer's step."""
-        if is_dynamo_compiling() or self._nap.is_on:
+        if is_dynamo_compiling() or not self._nap.needs_steps:
             return
         if not torch.compiler.is_compiling() and self._pool.has_begun:
-            self._tell_all(Event.STEPPED, optimizer)
+            if not self._nap.is_on:
+                self._tell_all(Event.STEPPED, optimizer)
+            self._nap.note_step()
 
     def on_scale(self, plain: Callable[..., Any], scaler: Any, outputs: Any) -> Any:
         """Wraps `GradScaler.scale`."""
