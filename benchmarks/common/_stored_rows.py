@@ -14,7 +14,7 @@ class StoredRows:
     """Finished runs. A row counts only for the very settings that it was made with.
 
     Args:
-        file: has one row a line, and is only appended to. Files of several machines can be joined.
+        file: has one row a line. Files of several machines can be joined.
     """
 
     def __init__(self, file: Path):
@@ -43,3 +43,8 @@ class StoredRows:
             result = run()
             self.add(settings, result)
         return result
+
+    def discard(self, unwanted: Callable[[Row], bool]) -> None:
+        """Remove the runs with such settings. No other process may add one meanwhile."""
+        kept = [row for row in self.rows() if not unwanted(row["settings"])]
+        self._file.write_text("".join(json.dumps(row) + "\n" for row in kept))

@@ -1,9 +1,9 @@
 """A small laboratory of network namespaces: hosts on one bridge, each behind a shaped link.
 
-Linux only, as root, with iproute2. Nothing leaves the machine. Each host is a namespace with one
-interface, `e0`, at 10.78.LAB.(host+1); a token bucket at both ends of its link shapes both
-directions. Latency is added where asked for: frames then pass through `relay.py` instead of the
-bridge. Several labs may stand side by side.
+Linux only, with iproute2, as root or after `isolate`. Nothing leaves the machine. Each host is a
+namespace with one interface, `e0`, at 10.78.LAB.(host+1); a token bucket at both ends of its link
+shapes both directions. Latency is added where asked for: frames then pass through `relay.py`
+instead of the bridge. Several labs may stand side by side.
 
     with Lab(2, "1gbit") as lab:
         processes = lab.start([sys.executable, "train.py"])
@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import ctypes
 import itertools
 import os
 import shutil
@@ -32,11 +33,12 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from common.relay import Relay
 
-__all__ = ["Counters", "Lab", "awake", "bytes_per_second", "on_the_wire", "why_not"]
+__all__ = ["Counters", "Lab", "awake", "bytes_per_second", "isolate", "on_the_wire", "why_not"]
 
 _BITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
 _BURST = 32_768
 _STATISTICS = "/sys/class/net/e0/statistics"
+_NEW_MOUNTS, _NEW_USER, _NEW_NET = 0x20000, 0x10000000, 0x40000000
 
 
 def bytes_per_second(rate: str) -> float:
@@ -69,6 +71,25 @@ def why_not() -> str:
     return "" if probe.returncode == 0 else "this container may not make network namespaces"
 
 
+def isolate() -> None:
+    """Give this process a network and mounts of its own, in which any user may build labs.
+
+    They vanish with its last child. The process must have one thread, as it has after a fork.
+    """
+    user, group = os.geteuid(), os.getegid()
+    try:
+        _libc("unshare", _NEW_MOUNTS | _NEW_NET | (_NEW_USER if user else 0))
+        if user:
+            maps = {"setgroups": "deny", "uid_map": f"0 {user} 1", "gid_map": f"0 {group} 1"}
+            for name, text in maps.items():
+                Path("/proc/self", name).write_text(text)
+    except OSError as error:
+        raise RuntimeError(f"a lab needs root, or user namespaces ({error.strerror})") from None
+    os.environ["PATH"] += ":/usr/sbin:/sbin"
+    _run("mount", "--make-rprivate", "/")
+    _run("mount", "-t", "tmpfs", "lab", "/run")  # `ip` keeps its namespaces' names there
+
+
 @dataclass(frozen=True)
 class Counters:
     """Bytes that a host's interface has sent and received."""
@@ -86,6 +107,8 @@ class Lab:
         rates: of single hosts, by host.
         delay: seconds one way that frames are held back, by one thread of this process. Rates are
             then alike, and cannot be changed; links cannot be cut.
+        burst: the bytes that a slow link lets through at once after a pause.
+        queue: the seconds of traffic that may wait for a link before frames are dropped.
     """
 
     _built = itertools.count(1)
@@ -96,11 +119,15 @@ class Lab:
         rate: str,
         rates: Mapping[int, str] | None = None,
         delay: float = 0.0,
+        burst: int = _BURST,
+        queue: float = 0.05,
     ):
         reason = why_not()
         if reason:
             raise RuntimeError(reason)
         self.num_hosts = num_hosts
+        self._burst = burst
+        self._queue = queue
         self.known = ""
         """Further lines for the /etc/hosts of `start_on`."""
         # Other labs may stand beside this one, or be only half gone: names and the network carry
@@ -110,7 +137,7 @@ class Lab:
         self._net = number % 250 + 1
         self._switch = f"tw{self._id}s"
         self._processes: list[subprocess.Popen[bytes]] = []
-        self._relay = Relay(bytes_per_second(rate), delay, _BURST) if delay else None
+        self._relay = Relay(bytes_per_second(rate), delay, burst) if delay else None
         try:
             if self._relay is None:
                 self._add_switch()
@@ -169,8 +196,8 @@ class Lab:
         """Give a host's link another rate; it may be in use."""
         # A bucket of 1 ms, as a switch port would hold, and of a few frames at least: a larger one
         # lets a message of that size through at once after a pause, and flatters small messages.
-        burst = str(max(_BURST, round(1e-3 * bytes_per_second(rate))))
-        bucket = ("root", "tbf", "rate", rate, "burst", burst, "latency", "50ms")
+        burst = str(max(self._burst, round(1e-3 * bytes_per_second(rate))))
+        bucket = ("root", "tbf", "rate", rate, "burst", burst, "latency", f"{self._queue}s")
         if self._relay is None:
             switch = ("tc", "-n", self._switch, "qdisc", "replace", "dev", self._veth(host))
             _run(*switch, *bucket)
@@ -214,24 +241,32 @@ class Lab:
     ) -> list[subprocess.Popen[bytes]]:
         """Start a command on every host at once, with the environment of one process a host."""
         for host in range(self.num_hosts):
-            place = {
-                "RANK": str(host),
-                "LOCAL_RANK": "0",
-                "WORLD_SIZE": str(self.num_hosts),
-                "MASTER_ADDR": self.address(0),
-                "MASTER_PORT": str(port),
-                "GLOO_SOCKET_IFNAME": "e0",
-                "TP_SOCKET_IFNAME": "e0",
-            }
             self._processes.append(
                 subprocess.Popen(
                     ["ip", "netns", "exec", self._name(host), *command],
-                    env={**os.environ, **place, **(env or {})},
+                    env={**os.environ, **self._variables(host, port), **(env or {})},
                     stdout=stdout,
                     stderr=stderr,
                 )
             )
         return self._processes[-self.num_hosts :]
+
+    def enter(self, host: int, port: int = 29511) -> None:
+        """Move this process, a fresh fork, to a host. It gets the variables of `start`."""
+        with Path("/run/netns", self._name(host)).open("rb") as namespace:
+            _libc("setns", namespace.fileno(), _NEW_NET)
+        os.environ.update(self._variables(host, port))
+
+    def _variables(self, host: int, port: int) -> dict[str, str]:
+        return {
+            "RANK": str(host),
+            "LOCAL_RANK": "0",
+            "WORLD_SIZE": str(self.num_hosts),
+            "MASTER_ADDR": self.address(0),
+            "MASTER_PORT": str(port),
+            "GLOO_SOCKET_IFNAME": "e0",
+            "TP_SOCKET_IFNAME": "e0",
+        }
 
     def start_on(self, host: int, command: Sequence[str], **options: Any) -> subprocess.Popen[Any]:
         """Start a command on one host, set up as Debian and Ubuntu install it: it is called hostN
@@ -295,6 +330,12 @@ def awake() -> Iterator[None]:
         for process in loops:
             process.kill()
             process.wait()
+
+
+def _libc(name: str, *arguments: int) -> None:
+    """`os` has `unshare` and `setns` only from Python 3.12 on."""
+    if getattr(ctypes.CDLL(None, use_errno=True), name)(*arguments):
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
 def _ip(*words: str) -> str:

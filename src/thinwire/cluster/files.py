@@ -25,6 +25,7 @@ PRESETS = MappingProxyType(
         "three-pcs": "two PCs and a laptop of half their speed on a 100 Mbit/s office network",
         "three-pcs-vpn": "two PCs and a laptop in three homes, on a VPN of 5 Mbit/s and 40 ms",
         "two-sites": "two sites of 4 machines, gigabit inside, 50 Mbit/s and 15 ms between them",
+        "uneven-hosts": "a scale model of 4 hosts on slow links, at full, half and third speed",
     }
 )
 """The clusters that come with the library, by name, with one line each."""
