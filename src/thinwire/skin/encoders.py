@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 
 import torch
@@ -11,6 +11,7 @@ from PIL import Image
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from thinwire.skin._folding import folded
 from thinwire.skin.detector import GRID, Corners, detect
 from thinwire.skin.settings import Member
 from thinwire.vision.backbones import load_backbone, stored_levels
@@ -50,11 +51,14 @@ def pool(maps: Sequence[Tensor]) -> Tensor:
 
 
 class _Pooled(nn.Module):
-    """Returns the pooled vector, followed by small maps if it serves the detector."""
+    """Returns the pooled vector, followed by small maps if it serves the detector.
 
-    def __init__(self, backbone: Backbone, with_maps: bool):
+    `faster(backbone)` computes. The backbone's own weights name the cache and identify the model.
+    """
+
+    def __init__(self, backbone: Backbone, with_maps: bool, faster: Callable[[Backbone], Backbone]):
         super().__init__()
-        self.backbone, self.with_maps = backbone, with_maps
+        self.backbone, self.with_maps, self.faster = backbone, with_maps, faster
 
     def __repr__(self) -> str:
         """Names the cache, together with the weights. Change it when the features change."""
@@ -62,7 +66,7 @@ class _Pooled(nn.Module):
         return f"skin features 1 {spec} {self.with_maps}"
 
     def forward(self, pixels: Tensor) -> list[Tensor]:
-        maps = self.backbone(pixels.contiguous(memory_format=torch.channels_last))
+        maps = self.faster(self.backbone)(pixels.contiguous(memory_format=torch.channels_last))
         kept = maps[:3] if self.with_maps else []
         small = [F.adaptive_avg_pool2d(x[:, :256], min(GRID, x.shape[-1])) for x in kept]
         return [pool(maps), *(x.half().float() for x in small)]  # rounded as in the cache
@@ -90,7 +94,8 @@ class Encoders:
         self.distinct = list(dict.fromkeys(b for b in (*backbones, for_detector) if b is not None))
         for backbone in self.distinct:
             backbone.eval().to(device)
-        self._cache = cache(lambda *pooled: FeatureCache(_Pooled(*pooled), device=device, memory=0))
+        self._pooled = pooled = partial(_Pooled, faster=cache(folded))
+        self._cache = cache(lambda *which: FeatureCache(pooled(*which), device=device, memory=0))
 
     @property
     def levels(self) -> Levels | None:
@@ -147,7 +152,7 @@ class Encoders:
             keys = [f"{batch.keys[i]} {box}" for i, box in views]
             return self._cache(backbone, with_maps).get(keys, pixels)
         stacked = torch.stack([pixels(view) for view in range(len(views))]).to(self.device)
-        return [x.cpu() for x in _Pooled(backbone, with_maps)(stacked)]
+        return [x.cpu() for x in self._pooled(backbone, with_maps)(stacked)]
 
 
 def pretrained(name: str, size: int) -> Backbone:
