@@ -25,6 +25,7 @@ from thinwire.vision._answers import (
     shifts_for,
     unevenness,
 )
+from thinwire.vision._rules import Rules
 from thinwire.vision.images import Record
 from thinwire.vision.task import Recipe, VisionTask
 
@@ -59,8 +60,8 @@ class ImageWorkload:
 
     def balance_as_in(self, rules: int) -> None:
         """Keep the balancing that a run with these `RULES` began with."""
-        self.one_limit = rules < 5
-        self.by_rank = rules < 6
+        self.one_limit = not Rules(rules).limits_each_class
+        self.by_rank = not Rules(rules).balances_by_degrees
 
     def for_one_client(self) -> ImageWorkload:
         """The same workload, for a model that serves only the client that trains it."""

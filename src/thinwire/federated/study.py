@@ -53,6 +53,7 @@ from thinwire.report.writer import RunWriter, Totals
 from thinwire.tasks.digits import load_digits
 from thinwire.vision import ImageSet, read_images, usage
 from thinwire.vision._answers import Shifts, shifted, shifts_for, unevenness
+from thinwire.vision._rules import Rules
 from thinwire.vision.assessment import (
     assess,
     assess_classifier,
@@ -183,7 +184,7 @@ def train_images(
 
     with contextlib.ExitStack() as stack:
         rules = _stored_rules(folder) or RULES
-        legacy = rules < 2
+        legacy = not Rules(rules).stored_by_fed
         if shipped := data is None:
             data = _write_digits(Path(stack.enter_context(tempfile.TemporaryDirectory())))
             model = model if "model" in (model or {}) else {**_DIGITS_MODEL, **(model or {})}
@@ -221,7 +222,11 @@ def train_images(
             parts = split_clients(train, split, clients, seed=seed, task=task, legacy=legacy)
         skew = skews(train, task, parts.values())
         strength = 1.0
-        if rules > 2 and task == "classification" and rounds.get("balance") is None:
+        if (
+            Rules(rules).balances_by_default
+            and task == "classification"
+            and rounds.get("balance") is None
+        ):
             if given.epsilon is None:
                 strength = _default_strength(train, parts, split, rules)
             rounds["balance"] = strength > 0
@@ -267,7 +272,7 @@ def train_images(
             vision.levels = OWN_EXTREMES
 
         workload = ImageWorkload(vision, train, test)
-        workload.num_pooled = len(train) if rules > 3 else 0
+        workload.num_pooled = len(train) if Rules(rules).limits_balancing else 0
         workload.balance_as_in(rules)
         workload.max_strength = strength if settings.balance else 1.0
         log.shifts = workload.answer_shifts(settings)
@@ -430,7 +435,7 @@ def _default_strength(
     if named:
         return 1.0
     counts = class_counts(train, "classification").sum(0)
-    return unevenness(counts) if rules > 5 else float(uneven(counts))
+    return unevenness(counts) if Rules(rules).balances_by_degrees else float(uneven(counts))
 
 
 def _train_and_test(

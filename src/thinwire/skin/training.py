@@ -46,6 +46,7 @@ from thinwire.skin.settings import NOTICE, Detection, FineTuning, Member
 from thinwire.skin.simulated import SimulatedClinics, size_of
 from thinwire.vision import usage
 from thinwire.vision._diagnoses import with_classes_of_boxes
+from thinwire.vision._rules import Rules
 from thinwire.vision.images import RULES, ImageSet
 from thinwire.vision.splits import split_clients
 from thinwire.vision.task import VisionTask
@@ -147,7 +148,7 @@ def train(
     if protected.epsilon:
         results = _within_budget(out, site, parts, protected, [*images.warnings(), *notes])
         return _with_names_checked(results, out, images)
-    if (fine_tuning or detection) and rules > 2:
+    if (fine_tuning or detection) and Rules(rules).stored_by_skin_and_ledgers:
         (out / _RULES_MARK.format(rules)).touch()
     if counts["annotated"]:
         site = replace(site, weights=fit_detector(ask_locally(site)))
@@ -164,7 +165,7 @@ def train(
         progress,
         fine_tuned=bool(fine_tuning),
         frozen=len(encoders.members) if tuned else 0,
-        shrink_means=rules > 3 or not fine_tuning,
+        shrink_means=Rules(rules).shrinks_class_means or not fine_tuning,
     )
     about = {
         "data": images.root.name,

@@ -10,6 +10,7 @@ from dataclasses import replace
 from thinwire.errors import InputError
 from thinwire.vision._fingerprints import Fingerprints as Fingerprints
 from thinwire.vision._fingerprints import Progress, fingerprints
+from thinwire.vision._rules import Rules
 from thinwire.vision.images import ImageSet
 from thinwire.vision.readers.account import some
 from thinwire.vision.splits import classes_shown, train_test, without_patients_of
@@ -37,7 +38,7 @@ def compare_classes(train: ImageSet, test: ImageSet, task: str) -> list[str]:
             f"{train.root}: the training images have the classes {some(list(taught), 6)}, and the "
             f"test images {some(list(tested), 6)}. Give both sets the same names{train.advice}"
         )
-    if tested and train and not taught and train.rules > 2:
+    if tested and train and not taught and Rules(train.rules).refuses_lost_labels:
         raise InputError(
             f"{train.root}: no training image shows {some(list(tested), 6)}, so there is nothing "
             "to learn. Move some of the test images that do to the training set"
@@ -87,7 +88,9 @@ def compare_copies(
             f"{pair})."
         ]
         # The test image shows the patient of its copy, whatever its own row says.
-        others = without_patients_of(train.subset(copies), rest) if train.rules > 4 else rest
+        others = rest
+        if Rules(train.rules).joins_all_ids:
+            others = without_patients_of(train.subset(copies), rest)
         if not (related := len(rest) - len(others)):
             return rest, notes
         if suffices(others):

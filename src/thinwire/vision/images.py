@@ -13,6 +13,7 @@ import numpy as np
 
 from thinwire._base.printing import printable
 from thinwire.errors import InputError, nearest
+from thinwire.vision._rules import RULES as RULES
 
 IGNORE = 255
 """Mask pixels that count in neither loss nor metric."""
@@ -22,10 +23,6 @@ Levels = tuple[float, float]
 
 OWN_EXTREMES: Levels = (0, 0)
 """Each image is scaled by its own extremes, as for models and runs that stored no levels."""
-
-RULES = 6
-"""The rules by which images are read and split. A run stores this number, and resumes by its own:
-1 is version 0.3, 2 is version 0.4, 3 is version 0.5, 4 is version 0.6, and 5 is version 0.7."""
 
 COPIES = "copies of "
 """How a group begins that holds the copies of one photo, whose patient is not known."""

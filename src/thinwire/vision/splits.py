@@ -11,6 +11,7 @@ from dataclasses import replace
 import numpy as np
 
 from thinwire.errors import InputError, nearest
+from thinwire.vision._rules import Rules
 from thinwire.vision.decode import image_size
 from thinwire.vision.images import IGNORE, ImageSet, Record, in_order
 from thinwire.vision.readers.columns import column_name
@@ -119,7 +120,7 @@ def train_test(
     order = order[np.diff(classes[order], prepend=-1) == 0]  # one of each class stays in training
     # So does a group that would double the test set by itself.
     fitting = np.bincount(group)[order] <= 2 * fraction * len(images)
-    if images.rules > 5 and fitting.any():
+    if Rules(images.rules).trains_on_huge_groups and fitting.any():
         order = order[fitting]
     count = min(len(order), max(round(fraction * len(first)), int(fraction > 0)))
     held = np.isin(
@@ -130,9 +131,10 @@ def train_test(
 
 def without_patients_of(test: ImageSet, train: ImageSet) -> ImageSet:
     """The training images whose patient or lesion has no test image, at whichever site."""
+    across_sites = Rules(train.rules).joins_patients_across_sites
 
     def patient(record: Record) -> tuple[str | None, str | None]:
-        return record.client if train.rules < 3 else None, record.group
+        return None if across_sites else record.client, record.group
 
     tested = {patient(record) for record in test if record.group}
     return train.subset(i for i, record in enumerate(train) if patient(record) not in tested)

@@ -6,6 +6,7 @@ from collections.abc import Collection
 
 from thinwire._base.printing import printable
 from thinwire.errors import InputError
+from thinwire.vision._rules import Rules
 from thinwire.vision.images import ImageSet, Loss, Record
 
 MAX_LOSS = 0.2
@@ -20,7 +21,8 @@ _NO_LOSS = Loss(0, 0, (), 0)
 def refusal(images: ImageSet, task: str) -> str:
     """Why training on these images is refused, and the ways on; "" if it isn't."""
     lost, usable, causes, _ = images.losses.get(task, _NO_LOSS)
-    if images.loss_accepted or images.rules < 3 or lost <= MAX_LOSS * (lost + usable):
+    accepted = images.loss_accepted or not Rules(images.rules).refuses_lost_labels
+    if accepted or lost <= MAX_LOSS * (lost + usable):
         return ""
     lines = [
         f"{lost:,} of the {lost + usable:,} images that are labelled for {task} could not be read, "

@@ -34,6 +34,7 @@ from thinwire.federated.weights import Weights
 from thinwire.federated.workload import build_model
 from thinwire.units import format_size
 from thinwire.vision._answers import Shifts, shifts_for
+from thinwire.vision._rules import Rules
 from thinwire.vision.images import OWN_EXTREMES, RULES, TASKS, in_order
 from thinwire.vision.metrics import Scores, Tally
 from thinwire.vision.task import ModelSettings, VisionTask
@@ -135,7 +136,8 @@ class Coordinator:
         task = VisionTask(
             ModelSettings(**plan["model"]), self._given.seed, legacy="rules" not in plan
         )
-        balance = plan.get("rules", 1) > 2 and task.settings.task == "classification"
+        rules = Rules(plan.get("rules", 1))
+        balance = rules.balances_by_default and task.settings.task == "classification"
         given = {"balance": balance} | self._rounds
         settings = settings_of_run(task, given, plan.get("settings"))
         plan |= {"model": asdict(task.settings), "settings": asdict(settings)}
@@ -247,7 +249,8 @@ class Coordinator:
         request = {"step": "prepare", "plan": plan, "terms": self.terms}
         events = sites.gather(dict.fromkeys(names, request), sites.patience)
         ready = sorted(event.name for event in events if self._admit(sites, event))
-        if plan.get("rules", 1) > 3 and plan["model"]["task"] == "classification":
+        rules = Rules(plan.get("rules", 1))
+        if rules.limits_balancing and plan["model"]["task"] == "classification":
             plan.setdefault("images", sum(self._sites[name]["samples"] or 0 for name in ready))
         return ready
 

@@ -44,6 +44,7 @@ from thinwire.report.scores import answers_lines, overlooked
 from thinwire.units import format_size
 from thinwire.vision import usage
 from thinwire.vision._answers import Shifts, shifts_for
+from thinwire.vision._rules import Rules
 from thinwire.vision.assessment import assess
 from thinwire.vision.holdout import hold_out
 from thinwire.vision.images import OWN_EXTREMES, TASKS, ImageSet
@@ -132,7 +133,8 @@ class Site:
     def answer(self, request: dict[str, Any]) -> Any:
         """The reply to a request of `Coordinator`."""
         # Since 0.5.0, a run lists its images with the labels and patients that its rules gave them.
-        if (rules := request.get("plan", {}).get("rules")) in range(3, self._images.rules):
+        rules = request.get("plan", {}).get("rules")
+        if rules in range(self._images.rules) and Rules(rules).stored_by_skin_and_ledgers:
             self._list = ImageList(self._read_by(rules), self._gate, self._say)
         if self._list.select(request):
             self._images, self._prepared = self._list.images, None

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from thinwire.federated.privacy.inventory import content_digest, ends_digest
+from thinwire.vision._rules import Rules
 from thinwire.vision.images import OWN_EXTREMES, ImageSet, Record
 from thinwire.vision.readers.columns import Chosen, roles_of
 from thinwire.vision.splits import without_patients_of
@@ -23,7 +24,7 @@ def split_by_patient(images: ImageSet, seed: int = 0) -> tuple[ImageSet, ImageSe
     train, test = images.split("train", None), images.split("test") or images.split("val")
     if train and test:
         return without_patients_of(test, train), test
-    digest = content_digest if images.rules > 3 else ends_digest
+    digest = content_digest if Rules(images.rules).digests_whole_files else ends_digest
     held = [_is_held_out(record.group or digest(record.path), seed) for record in images]
     return (
         images.subset(i for i, out in enumerate(held) if not out),

@@ -103,7 +103,7 @@ def group_images(
         [pair for pair in folder.ids.get(record.path, ()) if not _FAILED_FORMULA.fullmatch(pair[1])]
         for record in records
     ]
-    doubtful = _drop_placeholders(folder, ids) if folder.wary else set()
+    doubtful = _drop_placeholders(folder, ids) if folder.rules.knows_placeholders else set()
     if guess and folder.chosen.group != FOLDER:
         _add_ids_of_folders(folder, records, ids)
     names = Counter(name for own in ids for _, name in own)

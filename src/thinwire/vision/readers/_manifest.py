@@ -75,7 +75,9 @@ class Manifest:
         self._header = sheet.rows[0].cells
         self._rows = [row for row in sheet.rows[1:] if row.cells != self._header]
         self._at = positions(self._header, folder.chosen)
-        if folder.strict and "lesion" in (roles := roles_of(self._header, folder.chosen)):
+        if folder.rules.joins_all_ids and "lesion" in (
+            roles := roles_of(self._header, folder.chosen)
+        ):
             cells = {row.at(roles["lesion"]) for row in self._rows} - {""}
             # A column that is just called lesion may also hold a finding, or the lesion's type.
             numbered = all(re.search(r"\d", cell) for cell in cells if cell.lower() not in BLANK)
@@ -83,9 +85,15 @@ class Manifest:
             if named or (numbered and not holds_flags("", cells)):
                 self._at["lesion"] = roles["lesion"]
         keys = list(map(key_of, self._header))
-        if folder.wary and folder.chosen.group is None and "lesionid" in keys:
+        if (
+            folder.rules.tells_lesions_from_patients
+            and folder.chosen.group is None
+            and "lesionid" in keys
+        ):
             self._at["lesion"] = keys.index("lesionid")
-        self._lesions_as_patients = self._find_lesions_as_patients() if folder.wary else set()
+        self._lesions_as_patients = (
+            self._find_lesions_as_patients() if folder.rules.tells_lesions_from_patients else set()
+        )
 
     def entries(self) -> list[Entry]:
         """One for each labelled image. A row that can't be read is a flaw, and counts as a loss."""

@@ -17,6 +17,7 @@ from pathlib import Path
 from thinwire._base.system.names import slashed
 from thinwire._base.tables import Row, Sheet, cell_text, read_sheet
 from thinwire.errors import InputError
+from thinwire.vision._rules import Rules
 from thinwire.vision.readers import account
 from thinwire.vision.readers._encoding import encoding_notes
 from thinwire.vision.readers._manifest import (
@@ -71,7 +72,7 @@ def find_manifest(place: Path, chosen: Chosen, notes: list[str], rules: int) -> 
     ]
     declared = [file for file in files if _is_declared(file, place)]
     sheets = _manifests(declared, place, chosen, notes, rules)
-    if rules > 4 and not sheets:
+    if Rules(rules).guards_edited_manifests and not sheets:
         edited = [file for file in files if file not in declared and _is_ours(file)]
         sheets = _manifests(edited, place, chosen, notes, rules)
     if sheets[1:]:
@@ -154,7 +155,7 @@ def _manifests(
 ) -> list[tuple[Sheet, list[str]]]:
     """Those of the files that have a manifest's form, each with the notes on its reading."""
     manifests = []
-    strict = rules > 4
+    strict = Rules(rules).guards_edited_manifests
     for file in files:
         # An error here is final: guessing beside a damaged manifest would drop its corrections.
         sheet, own_notes = _read(file, strict)
@@ -167,7 +168,9 @@ def _manifests(
         except InputError as error:
             # No other reader could use a workbook's rows.
             edited = table and (_is_workbook(file) or _has_copied_column(table))
-            edited = edited or (table and rules > 5 and _has_renamed_label(table, chosen))
+            edited = edited or (
+                table and Rules(rules).guards_renamed_labels and _has_renamed_label(table, chosen)
+            )
             if strict and (edited or not sheet.rows or _is_ours(file)):
                 raise ManifestError("\n".join([f"{error}. {_NOT_GUESSED}", *own_notes])) from None
             if _is_workbook(file) and file == place:

@@ -27,15 +27,23 @@ def read_classes(folder: Folder) -> list[Entry]:
             del names[0]
     # So does a level further down that is the same everywhere: it tells no images apart.
     named_sites = all(SITE.match(names[0]) for names in paths)
-    while folder.current and not named_sites and all(n[1:] and n[1] == paths[0][1] for n in paths):
+    while (
+        folder.rules.reads_nested_folders
+        and not named_sites
+        and all(n[1:] and n[1] == paths[0][1] for n in paths)
+    ):
         for names in paths:
             del names[1]
     nested = Counter(name for _, name in {tuple(names[:2]) for names in paths if names[1:]})
     shared = sum(count for count in nested.values() if count > 1)
     sites = bool(nested) and (2 * shared >= nested.total() or named_sites)
-    if folder.current and any(HEALTHY.fullmatch(n[0]) or n[0].lower() == "benign" for n in paths):
+    if folder.rules.reads_nested_folders and any(
+        HEALTHY.fullmatch(n[0]) or n[0].lower() == "benign" for n in paths
+    ):
         sites = False
-    patients = folder.strict and sites and all(id_of_folder(names[0]) for names in paths)
+    patients = (
+        folder.rules.joins_all_ids and sites and all(id_of_folder(names[0]) for names in paths)
+    )
     if nested:
         form = "PATIENT/CLASS" if patients else "SITE/CLASS" if sites else "CLASS/SUBFOLDER"
         folder.notes.append(f"Folders are read as {form}. If that is wrong, add a CSV table.")

@@ -94,7 +94,8 @@ def _entries(folder: Folder, file: str, data: dict[str, Any]) -> Iterator[Entry]
                 cause = f"{file}: {name} has objects with an outline and others without"
                 folder.fail(path, ["segmentation"], cause, "Outline all of them")
             record = Record(path, split=folder.split_of(path, file), boxes=tuple(boxes), mask=mask)
-            if own and not boxes and not folder.legacy:  # it is no background image
+            is_unread = own and not boxes
+            if is_unread and folder.rules.notices_unread_labels:  # it is no background image
                 record = replace(record, boxes=None)
             record = folder.with_keys(record, "COCO's images", image, _IMAGE + _URLS)
             yield Entry(record, f"{file}, {image['file_name']}", size)

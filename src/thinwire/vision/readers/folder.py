@@ -21,6 +21,7 @@ from urllib.parse import unquote
 from thinwire._base.files import read_text
 from thinwire._base.system.names import slashed
 from thinwire.errors import InputError
+from thinwire.vision._rules import Rules
 from thinwire.vision.images import Flaw, Record, in_order
 from thinwire.vision.readers.columns import BLANK, Chosen, Kind, column_name, kind_of, roles_of
 
@@ -39,6 +40,7 @@ HEALTHY = re.compile(r"good|ok|normal|healthy|negatives?|(no|non|without)[ _-]\w
 
 # DICOM is listed so that such files are reported, not passed over.
 _IMAGE = re.compile(r"\.(jpe?g|jfif|png|bmp|gif|tiff?|webp|avif|jp2|p[bgp]m|hei[cf]|dcm)$", re.I)
+_HEIC = (".heic", ".heif")
 _PLAIN = re.compile(r"(jpeg)?images?|imgs?|data", re.I)
 _SPLIT_WORD = "|".join(sorted(SPLITS, key=len, reverse=True))
 _SPLIT_RUN = re.compile(
@@ -179,11 +181,6 @@ class Folder:
         walk: list the files. A manifest names its own.
 
     Attributes:
-        legacy: the rules are those of version 0.3.
-        current: the rules are later than those of version 0.4.
-        careful: the rules are later than those of version 0.5, and refuse where those guessed.
-        strict: the rules are later than those of version 0.6.
-        wary: the rules are later than those of version 0.7, and know placeholders.
         ids: the patients and lesions that label files name for each image.
         literal_ids: those that a manifest marks as being no placeholders.
         lesions_of_patients: the pairs of a lesion and a patient that stand in one row of a table.
@@ -212,10 +209,7 @@ class Folder:
 
     def __init__(self, root: Path, only: str | None, chosen: Chosen, rules: int, walk: bool = True):
         self.root, self.only, self.chosen = root, only, chosen
-        self.legacy, self.current = rules < 2, rules > 2
-        self.careful = rules > 3
-        self.strict = rules > 4
-        self.wary = rules > 5
+        self.rules = Rules(rules)
         self.ids: dict[str, list[tuple[Kind, str]]] = defaultdict(list)
         self.literal_ids: set[str] = set()
         self.lesions_of_patients: set[tuple[str, str]] = set()
@@ -250,7 +244,7 @@ class Folder:
         for path in _walk(str(root), self.flaws) if walk else ():
             if _PREVIEW.search(path):
                 self.previews.append(path)
-            elif not (self.legacy and path.lower().endswith((".heic", ".heif"))):
+            elif self.rules.reads_labelme_jsonl_and_heic or not path.lower().endswith(_HEIC):
                 (self.pictures if _IMAGE.search(path) else self.others).append(path)
 
     @cached_property
@@ -262,7 +256,7 @@ class Folder:
     @cached_property
     def index(self) -> Index:
         """Of `images`."""
-        return Index(self.images, uploads=self.current)
+        return Index(self.images, uploads=self.rules.matches_uploaded_names)
 
     def images_under(self, place: str) -> list[str]:
         """The images in a folder and its subfolders."""
@@ -332,7 +326,9 @@ class Folder:
 
     def split_in(self, name: str) -> str | None:
         """The function `split_in`, except that train_val is train and train_test is no split."""
-        return split_in(_SPLIT_RUN.sub(_one_split, name) if self.current else name)
+        return split_in(
+            _SPLIT_RUN.sub(_one_split, name) if self.rules.reads_splits_in_names_and_lists else name
+        )
 
     def split_of(self, image: str, source: str = "") -> str | None:
         """An image's split: by a list like train.txt, its label file's name, or its folder."""
@@ -348,7 +344,9 @@ class Folder:
         names = ("trainval", "train", "test", "valid", "val")
         files = [file for name in names for file in self.files(f"/{name}.txt")]
         splits = {file: self.split_in(os.path.basename(file)) or "" for file in self.files(".txt")}
-        if self.current or not (files or self.legacy):
+        if self.rules.reads_splits_in_names_and_lists or (
+            self.rules.reads_splits_of_label_files and not files
+        ):
             known = {"", *(splits[file] for file in files)}
             more = [file for file, split in splits.items() if split not in known]
             files += [file for file in more if not self.index.matches(file[:-4], file)]
@@ -357,7 +355,7 @@ class Folder:
         for file in files:
             with self.reading(file):
                 lists[file] = self.images_in_list(file)
-        if self.current:
+        if self.rules.reads_splits_in_names_and_lists:
             lists = self._first_fold(lists, splits)
         return {image: splits[file] for file, images in lists.items() for image in images}
 
@@ -382,7 +380,7 @@ class Folder:
         found = {line: self.index.matches(line, file) for line in lines if line}
         if any(found.values()):
             self.used.add(file)
-        elif self.current:
+        elif self.rules.reads_splits_in_names_and_lists:
             # What follows the names may be their labels, so the file doesn't count as understood.
             names = {line: re.split(r"[\s,;]", line)[0] for line in found}
             found = {line: self.index.matches(name, file) for line, name in names.items()}
@@ -407,7 +405,7 @@ class Folder:
     ) -> Record:
         """The record with what further keys say of its image, as a table's columns would."""
         extra = {key: x for key, x in item.items() if key not in known and x not in (None, "", {})}
-        if not extra or self.legacy:
+        if not extra or not self.rules.reads_further_keys_and_columns:
             return record
         cells = {k: str(x).strip() for k, x in extra.items() if not isinstance(x, list | dict)}
         self.columns.update(dict.fromkeys(cells))

@@ -43,7 +43,7 @@ def _folder_classes(folder: Folder) -> dict[str, str | None]:
     names = set(map(str, labels.values()))
     words = not any(re.search(r"\d", name) or SITE.match(name) for name in names)
     fitting = words and len(labels) == len(folder.images) and 2 <= len(names) <= len(labels) / 3
-    checks = fitting and folder.strict and folder.chosen.label != FOLDER
+    checks = fitting and folder.rules.doubts_folders and folder.chosen.label != FOLDER
     doubt = next(doubts(folder, records), "") if checks else ""
     if fitting and not doubt:
         return labels
@@ -57,7 +57,7 @@ def pair_masks(folder: Folder, entries: list[Entry]) -> list[Entry]:
     """Give images the mask files that have their names, unless the labels name masks already."""
     if not folder.masks or any(entry.record.mask for entry in entries):
         return entries
-    if not folder.current:
+    if not folder.rules.judges_masks_by_content:
         return _paired_by_stem(folder, entries)
     for path, problem in folder.unpaired.items():
         folder.flaw(path, problem, skipped=True)
@@ -164,13 +164,13 @@ def name_values(folder: Folder, records: list[Record]) -> tuple[str, ...]:
         return ()
     values = sorted(frozenset().union(*held) - {0})
     names = {0: "background"} | (folder.mask_names or _listed_names(folder) or _table_names(folder))
-    if folder.current and len(names) == 1 and _number_objects(records):
+    if folder.rules.judges_masks_by_content and len(names) == 1 and _number_objects(records):
         names |= dict.fromkeys(values, "object")
         folder.notes.append(
             "The masks number their objects from 1, so all are read as one class. If the numbers "
             "are classes, list their names in class_names.txt."
         )
-    elif folder.current and len(names) == 1 and _on_white(records, values):
+    elif folder.rules.judges_masks_by_content and len(names) == 1 and _on_white(records, values):
         names = {255: "background", 0: "object" if values == [255] else "object 0"}
         folder.notes.append("The masks are white all around, so 255 is read as the background.")
     binary = set(values) <= {1, 255} and not any({1, 255} <= each for each in held)
@@ -221,7 +221,7 @@ def _on_white(records: Sequence[Record], values: Sequence[int]) -> bool:
 def _table_names(folder: Folder) -> dict[int, str]:
     """Names from a table with each class's value or colour, such as Roboflow's _classes.csv."""
     names: dict[int, str] = {}
-    for file in folder.files(".csv") if folder.current else ():
+    for file in folder.files(".csv") if folder.rules.judges_masks_by_content else ():
         try:
             first, *rows = read_sheet(file, words=True, limit=_MAX_CLASS_TABLE).rows
             keys = [key_of(cell) for cell in first.cells]

@@ -20,7 +20,7 @@ def unify_names(folder: Folder, records: list[Record], guess: bool = True) -> No
     for field in ("label", "client", "group"):
         renamed = usual_names(folder, field, (getattr(record, field) for record in records))
         _rename(records, field, renamed)
-    if folder.legacy:
+    if not folder.rules.tidies_names:
         return
     if guess:
         _rename(records, "label", _numbers_as_words(folder, records))
@@ -66,7 +66,7 @@ def usual_names(folder: Folder, field: str, names: Iterable[str | None]) -> dict
     usual: dict[str, str] = {}
     renamed = {}
     for name, _ in Counter(filter(None, names)).most_common():
-        plain = name if folder.legacy else tidy(name)
+        plain = tidy(name) if folder.rules.tidies_names else name
         plain = usual.setdefault(plain.casefold(), plain) if len(plain) > 1 else plain
         if plain != name:
             renamed[name] = plain

@@ -48,7 +48,7 @@ def find_masks(folder: Folder) -> None:
     if folder.chosen.masks == NO_MASKS:
         return
     named = _named_like_masks(folder)
-    if not folder.current:
+    if not folder.rules.judges_masks_by_content:
         folder.masks = named
         return
     look = cache(_look)

@@ -13,6 +13,7 @@ from pathlib import Path
 from thinwire._base.system.names import slashed
 from thinwire._base.tables import Sheet
 from thinwire.errors import InputError, nearest
+from thinwire.vision._rules import Rules
 from thinwire.vision.decode import common_levels, in_threads
 from thinwire.vision.images import (
     OWN_EXTREMES,
@@ -123,10 +124,13 @@ def read_images(
     if not place.exists():
         raise InputError(f"{place}: no such file or folder")
     rules = 1 if legacy else rules
-    chosen = Chosen(label, image, group, client if rules > 2 else None, masks)
+    chosen = Chosen(
+        label, image, group, client if Rules(rules).reads_chosen_client else None, masks
+    )
     check_all = partial(_checked, decode=check, progress=progress)
     notes: list[str] = []
-    if rules > 3 and not layout and (sheet := find_manifest(place, chosen, notes, rules)):
+    seeks_manifest = Rules(rules).reads_manifests and not layout
+    if seeks_manifest and (sheet := find_manifest(place, chosen, notes, rules)):
         folder = Folder(Path(sheet.name).parent, sheet.name, chosen, rules, walk=place.is_dir())
         folder.notes += notes
         images = _from_manifest(folder, sheet, check_all, patients_per_site)
@@ -134,7 +138,7 @@ def read_images(
         try:
             folder = Folder(*_place(place), chosen, rules)
             folder.notes += notes
-            if folder.strict and not (layout or folder.only):
+            if folder.rules.guards_edited_manifests and not (layout or folder.only):
                 refuse_unread_manifests(folder)
             images = _guessed(folder, os.fspath(path), layout, check_all, patients_per_site)
         except ManifestError:
@@ -157,7 +161,7 @@ def _from_manifest(
     lost = losses(folder, entries, records)
     unify_names(folder, records, guess=False)
     _group(folder, records, patients_per_site, guess=False)
-    if folder.strict:
+    if folder.rules.guards_edited_manifests:
         note_other_tables(folder, sheet)
     _train_on_val(folder, records)
     _share_levels(folder, records)
@@ -190,16 +194,17 @@ def _guessed(
     if folder.only:
         layout = layout or _LABEL_FILES.get(Path(folder.only).suffix.lower(), "csv")
     found, entries = _entries(folder, layout)
-    if folder.strict and (folder.only or layout not in (None, "csv")):
+    if folder.rules.joins_all_ids and (folder.only or layout not in (None, "csv")):
         read_further_ids(folder)
     account.check_chosen(folder)
-    if found == "folders" and entries and not (layout or label == FOLDER or folder.legacy):
+    is_guess = not layout and label != FOLDER
+    if found == "folders" and entries and is_guess and folder.rules.notices_unread_labels:
         account.refuse_guess(folder, [entry.record for entry in entries])
-        if folder.current and masks is None:
+        if folder.rules.judges_masks_by_content and masks is None:
             refuse_masks_as_classes(folder, [entry.record for entry in entries])
-        if folder.strict:
+        if folder.rules.doubts_folders:
             _refuse_doubtful_folders(folder, [entry.record for entry in entries])
-    elif found == "folders" and folder.strict:
+    elif found == "folders" and folder.rules.doubts_folders:
         for doubt in shared_photos(folder, [entry.record for entry in entries]):
             folder.notes.append(f"The folders are read as given, but {doubt}.")
     records = check_all(folder, entries)
@@ -213,7 +218,7 @@ def _guessed(
         causes = account.causes(folder, account.unread_labels(folder))
         raise InputError(f"{path}: {count}. {_EXPECTED}{causes}")
     unify_names(folder, records)
-    if folder.current:
+    if folder.rules.reads_splits_in_names_and_lists:
         _split_by_names(folder, records)
         _train_on_val(folder, records)
     _group(folder, records, patients_per_site, guess=True)
@@ -293,7 +298,8 @@ def _entries(folder: Folder, layout: str | None) -> tuple[str, list[Entry]]:
     elif layout == "labelme":
         read_coco(folder)  # it parses all JSON files, and keeps LabelMe's
     for name in [layout] if layout else _READERS:
-        entries = [] if name == "labelme" and folder.legacy else _READERS[name](folder)
+        is_known = name != "labelme" or folder.rules.reads_labelme_jsonl_and_heic
+        entries = _READERS[name](folder) if is_known else []
         if name == "csv" and not any(_labelled(entry.record) for entry in entries) and not layout:
             rows, entries = entries, []
         if entries:
@@ -317,12 +323,16 @@ def _placed(folder: Folder, record: Record, layout: str) -> Record:
     elif layout != "folders" and not record.client:
         top = own_folders(folder.relative(record.path))
         record = replace(record, client=top[0]) if top and SITE.match(top[0]) else record
-    if not folder.legacy and (split := folder.listed.get(record.path)) and not record.split:
+    if (
+        folder.rules.reads_splits_of_label_files
+        and (split := folder.listed.get(record.path))
+        and not record.split
+    ):
         record = replace(record, split=split)
     if folder.chosen.group == FOLDER:
         record = replace(record, group=os.path.dirname(folder.relative(record.path)))
         folder.ids[record.path] = [(Kind.PATIENT, record.group)] if record.group else []
-    elif folder.current and not record.group:
+    elif folder.rules.reads_nested_folders and not record.group:
         patient = _PATIENT_FOLDER.search(folder.relative(record.path))
         record = replace(record, group=patient[1]) if patient else record
     return record
@@ -333,14 +343,14 @@ def _labelled(record: Record) -> bool:
 
 
 def _group(folder: Folder, records: list[Record], per_site: bool, guess: bool) -> None:
-    if folder.strict:
+    if folder.rules.joins_all_ids:
         group_images(folder, records, per_site=per_site, guess=guess)
         folder.notes += notes_on_unused_ids(folder, records, per_site)
     if per_site:
         _check_patients_and_sites(records)
-    if per_site and not folder.strict:
+    if per_site and not folder.rules.joins_all_ids:
         records[:] = [replace(r, group=r.group and f"{r.group} at {r.client}") for r in records]
-    if guess and folder.careful and not folder.strict:
+    if guess and folder.rules.groups_copies and not folder.rules.joins_all_ids:
         group_copies(folder, records)
 
 
@@ -379,9 +389,9 @@ def _share_levels(folder: Folder, records: list[Record]) -> None:
     own = [record.levels for record in records if record.levels]
     if not own:
         return
-    levels = OWN_EXTREMES if folder.legacy else common_levels(own)
+    levels = common_levels(own) if folder.rules.shares_levels else OWN_EXTREMES
     records[:] = [replace(r, levels=levels) if r.levels else r for r in records]
-    if not folder.legacy:
+    if folder.rules.shares_levels:
         folder.notes.append(
             f"Images of more than 8 bits: {len(own):,}. In all of them {levels[0]:g} is black and "
             f"{levels[1]:g} is white."

@@ -137,7 +137,7 @@ class _Table(NamedTuple):
 def read_tables(folder: Folder) -> list[Entry]:
     """Read the tables that name images. One without labels adds its columns to the others'."""
     tables = _tables(folder)
-    if folder.wary and not folder.only:
+    if folder.rules.knows_placeholders and not folder.only:
         tables = _without_placeholders(folder, tables)
     rows: dict[str, list[Entry]] = defaultdict(list)
     asked: dict[str, set[str]] = {}
@@ -146,12 +146,12 @@ def read_tables(folder: Folder) -> list[Entry]:
         with folder.reading(table.sheet.name):
             for entry in _entries(folder, table, asked):
                 rows[entry.record.path].append(entry)
-            if folder.careful and folder.labels.get(table.sheet.name):
+            if folder.rules.doubts_tables and folder.labels.get(table.sheet.name):
                 sheets.append(table.sheet)
     _lose_further_pictures(folder, sheets, rows)
     entries, conflicts = [], []
     for path, own in rows.items():
-        entry, conflict = _joined(own, folder.current)
+        entry, conflict = _joined(own, folder.rules.reads_findings)
         files = {row.source.rpartition(":")[0] for row in own if row.record.findings is not None}
         if files and files <= asked.keys():
             known = set().union(*(asked[file] for file in files))
@@ -162,7 +162,9 @@ def read_tables(folder: Folder) -> list[Entry]:
             entries.append(entry)
             continue
         named = [file for file in sorted(files) if "manifest" in os.path.basename(file).lower()]
-        if folder.strict and named and len(files) > 1:  # its corrections would drop the images
+        if (
+            folder.rules.guards_edited_manifests and named and len(files) > 1
+        ):  # its corrections would drop the images
             raise InputError(
                 f"{named[0]} and another table disagree: {folder.relative(path)} is "
                 f"{folder.relative(conflict)}. Give the path of the table that is right"
@@ -189,10 +191,10 @@ def read_tables(folder: Folder) -> list[Entry]:
 
 def _tables(folder: Folder) -> list[_Table]:
     files = folder.files(".csv", ".tsv", ".tab", "/ham10000_metadata")
-    files += [] if folder.legacy else folder.files(".jsonl", ".ndjson")
-    skipped = "^hmnist" if folder.wary else "submission|^hmnist"
+    files += folder.files(".jsonl", ".ndjson") if folder.rules.reads_labelme_jsonl_and_heic else []
+    skipped = "^hmnist" if folder.rules.knows_placeholders else "submission|^hmnist"
     files = [file for file in files if not re.search(skipped, os.path.basename(file))]
-    if folder.wary and not folder.only:
+    if folder.rules.knows_placeholders and not folder.only:
         for file in filter(is_called_submission, files):
             pass_over_submission(folder, file)
         files = [file for file in files if not is_called_submission(file)]
@@ -207,7 +209,7 @@ def _tables(folder: Folder) -> list[_Table]:
             header, rows = _header(folder, sheet)
             if not rows and "label" in roles_of(header, folder.chosen):
                 folder.unclear[file] = "has a header, but no rows"
-            if folder.strict:
+            if folder.rules.joins_all_ids:
                 _read_lesions_of_patients(folder, file, header, rows)
             if rows and (columns := _columns(folder, file, header, rows)):
                 tables.append(_Table(sheet, columns, rows))
@@ -303,7 +305,7 @@ def _entries(folder: Folder, table: _Table, asked: dict[str, set[str]]) -> Itera
         tasks = []  # it may list the classes, and then no image is lost with its rows
     masks = Index((folder.masks or folder.pictures) if "mask" in at else [])
     names = list(map(column_name, header))
-    depth = 3 if folder.current else 1
+    depth = 3 if folder.rules.reads_nested_folders else 1
     parents = {pair for row in rows for pair in enumerate(_parents(row.at(at["image"]), depth))}
     patients = {}
     if "patient" in at and "lesion" in at:
@@ -332,7 +334,7 @@ def _entries(folder: Folder, table: _Table, asked: dict[str, set[str]]) -> Itera
             if labelled and not split:
                 in_class = os.path.basename(os.path.dirname(path)) == label
                 split = folder.split_of(os.path.dirname(path) if in_class else path, file)
-            elif not (split or folder.legacy):
+            elif folder.rules.reads_splits_of_label_files and not split:
                 split = folder.split_in(os.path.basename(file))
             own = dict(zip(names, row.cells, strict=False))
             folder.used.add(file)
@@ -350,7 +352,7 @@ def _entries(folder: Folder, table: _Table, asked: dict[str, set[str]]) -> Itera
                 f"{folder.relative(file)}: rows without a box are images without objects, if their "
                 f"class is {some([repr(name) for name in sorted(labels.healthy)])}."
             )
-        if columns.hot and folder.current:
+        if columns.hot and folder.rules.reads_findings:
             asked[file] = set(map(key_of, header))
             names = [*folder.finding_columns, *columns.hot.values()]
             folder.finding_columns = list(dict.fromkeys(names))
@@ -380,7 +382,7 @@ class _Labels:
 
     def __init__(self, sheet: Sheet, columns: _Columns, rows: Sequence[Row], folder: Folder):
         self._sheet, self._columns, self._folder = sheet, columns, folder
-        self._flags = findings.Flags(columns.hot, rows, folder.careful)
+        self._flags = findings.Flags(columns.hot, rows, folder.rules.doubts_tables)
         self.healthy: set[str] = set()
         boxed = [row for row in rows if not self._without_box(row)] if columns.box else []
         self._boxed = {self._cell(row, "label").casefold() for row in boxed} - {""}
@@ -400,9 +402,10 @@ class _Labels:
     def classes(self, row: Row) -> tuple[str | None, tuple[str, ...] | None, tuple[str, ...]]:
         """A row's class if it has just one, its findings, and those that are uncertain."""
         columns, cell = self._columns, self._cell(row, "label")
-        if not self._folder.current or columns.box:
+        if not self._folder.rules.reads_findings or columns.box:
             cell = _hot_label(row, columns.hot) if columns.hot else cell
-            return (_class_name(cell, self._folder.legacy) if cell else None), None, ()
+            legacy = not self._folder.rules.tidies_names
+            return (_class_name(cell, legacy) if cell else None), None, ()
         if self._cell(row, "split") not in self._splits_with_classes:
             return None, None, ()
         if columns.hot:
@@ -425,7 +428,11 @@ class _Labels:
 
     def boxes(self, row: Row, label: str | None) -> tuple[Box, ...] | None:
         """A row's box; none for an image without objects, and None if it is not annotated."""
-        if not (self._folder.current and self._columns.box and self._without_box(row)):
+        if not (
+            self._folder.rules.reads_further_box_tables
+            and self._columns.box
+            and self._without_box(row)
+        ):
             return _boxes(self._sheet, row, self._columns, label or "object")
         cell = self._cell(row, "label")
         annotated = self._cell(row, "split") in self._splits_with_boxes
@@ -471,7 +478,11 @@ def _columns(folder: Folder, file: str, header: list[str], rows: Sequence[Row]) 
     folder.columns.update(dict.fromkeys(filter(None, header)))
     if folder.chosen.image is None and (found := _image_column(folder, file, keys, at, rows)) >= 0:
         at["image"] = found
-    if folder.current and "client" in at and is_picture(rows[0].at(at["client"])):
+    if (
+        folder.rules.judges_columns_by_cells
+        and "client" in at
+        and is_picture(rows[0].at(at["client"]))
+    ):
         del at["client"]  # "clinic" may hold the clinical photo
     if "image" not in at:
         if folder.only or "label" in at:
@@ -482,16 +493,17 @@ def _columns(folder: Folder, file: str, header: list[str], rows: Sequence[Row]) 
     if "client" in at and "split" not in at and all(split_in(r.at(at["client"])) for r in rows):
         at["split"] = at.pop("client")
     flags = [i for i, key in enumerate(keys) if _SPLIT_FLAG.fullmatch(key)]
-    if "split" not in at and len(flags) == 1 and not folder.legacy:
+    if "split" not in at and len(flags) == 1 and folder.rules.reads_splits_of_label_files:
         at["split"] = flags[0]
-    forms = list(_BOXES)[: 8 if folder.legacy else None if folder.current else 13]
+    num_forms = 13 if folder.rules.reads_further_keys_and_columns else 8
+    forms = list(_BOXES)[: None if folder.rules.reads_further_box_tables else num_forms]
     names = next((names for names in forms if set(names.split()) <= set(keys)), "")
     columns = _Columns(
         header, at, [keys.index(n) for n in names.split()], _BOXES.get(names, ""), {}
     )
-    if folder.current and not names:
+    if folder.rules.reads_findings and not names:
         columns = _with_classes(folder, columns, rows)
-        if folder.careful and folder.chosen.label is None:
+        if folder.rules.doubts_tables and folder.chosen.label is None:
             columns = _unless_in_doubt(folder, file, columns, rows)
         if "label" in columns.at and not (folder.chosen.label or folder.masks or "mask" in at):
             _refuse_shapes(columns, sample)
@@ -500,7 +512,7 @@ def _columns(folder: Folder, file: str, header: list[str], rows: Sequence[Row]) 
         return columns
     if not names:
         return replace(columns, hot=_one_hot(header, sample, at))
-    found = [] if folder.legacy else _box_classes(columns, sample)
+    found = _box_classes(columns, sample) if folder.rules.reads_further_keys_and_columns else []
     if found[1:]:
         choice = " or ".join(header[i] for i in found[:12])
         raise InputError(f"the class of a box could be in {choice}. Choose with --label")
@@ -522,7 +534,9 @@ def _with_classes(folder: Folder, columns: _Columns, rows: Sequence[Row]) -> _Co
         return findings.holds_flags(header[i], (row.at(i) for row in sample))
 
     def separator(i: int, among: Sequence[Row]) -> str:
-        return findings.separator_of({row.at(i) for row in among} - {""}, folder.careful)
+        return findings.separator_of(
+            {row.at(i) for row in among} - {""}, folder.rules.doubts_tables
+        )
 
     if chosen is not None and "label" not in at:
         wanted = [key_of(name) for name in chosen.split(",")] if "," in chosen else []
@@ -653,7 +667,10 @@ def _image_column(
         return len({r.at(column) for r in sample if folder.index.matches(r.at(column), file)})
 
     named = at.get("image", -1)
-    if named >= 0 and (folder.legacy or (keys[named] not in ("id", "name") and hits(named))):
+    if named >= 0 and (
+        not folder.rules.reads_further_keys_and_columns
+        or (keys[named] not in ("id", "name") and hits(named))
+    ):
         return named
     others = {i for role, i in at.items() if role != "image"}
     found = {i: hits(i) for i in range(len(keys)) if i not in others}
@@ -667,7 +684,7 @@ def _image_column(
     fitting = [i for i, count in found.items() if count and 2 * count >= most]
     numbers = {i for i in fitting if all(is_number(row.at(i)) for row in sample)}
     fitting = [i for i in fitting if i not in numbers or i == 0 or keys[i].endswith(IMAGE_KEYS)]
-    if not folder.current:
+    if not folder.rules.judges_columns_by_cells:
         return max(fitting, key=rank, default=named)
     # Where another column is meant to name the files, numbers that fit them do so by chance.
     meant = [i for i in found if any(is_picture(row.at(i)) for row in sample)]

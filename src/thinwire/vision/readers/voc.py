@@ -44,7 +44,7 @@ def read_voc(folder: Folder) -> list[Entry]:
             lost = root.find("object") is not None or any(
                 len(c) and c.tag not in _TOP for c in root
             )
-            if lost and not boxes and not folder.legacy:
+            if lost and not boxes and folder.rules.notices_unread_labels:
                 record = replace(record, boxes=None)
                 folder.fail(path, _BOXES, f"{file}: none of its objects is read", "Correct it")
             else:

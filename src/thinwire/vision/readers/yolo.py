@@ -105,7 +105,11 @@ def _settings(
         # LabelImg's classes.txt lies nearer than the data.yaml that has the splits.
         if not found["names"] or (file.suffix.lower() in (".yaml", ".yml") and not found["splits"]):
             own = parsed(file)
-            if own is None and file.stem.lower().startswith("data") and not folder.legacy:
+            if (
+                own is None
+                and file.stem.lower().startswith("data")
+                and folder.rules.notices_unread_labels
+            ):
                 why = next(
                     f.problem for f in folder.flaws if f.file == folder.relative(slashed(file))
                 )
@@ -141,7 +145,7 @@ def _parsed(folder: Folder, file: Path) -> dict[str, Any] | None:
         names = {int(number): name.strip() or str(number) for number, name in pairs}
         if names:
             folder.pass_over(file.name, found.keys() - _KEYS)
-        splits = {} if folder.legacy else _splits(folder, file, found)
+        splits = _splits(folder, file, found) if folder.rules.reads_splits_of_label_files else {}
         return found | {"names": names, "splits": splits, "stated": set(splits.values())}
     return None
 
