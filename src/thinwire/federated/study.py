@@ -12,6 +12,7 @@ import zlib
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -23,10 +24,10 @@ from PIL import Image
 from thinwire.cluster import Cluster, cluster_to_toml
 from thinwire.errors import InputError, ThinwireError
 from thinwire.federated import attendance, client_models, summed
-from thinwire.federated.fixed_images import FixedImages
+from thinwire.federated.fixed_images import Data, FixedImages
 from thinwire.federated.images import ImageWorkload, averages_for, settings_of_run
 from thinwire.federated.machines import SITES
-from thinwire.federated.personal import personalization_of, personalized
+from thinwire.federated.personal import Personalization, personalization_of, personalized
 from thinwire.federated.privacy import sharing
 from thinwire.federated.privacy.classes import (
     checked_classes,
@@ -168,190 +169,69 @@ def train_images(
         raise InputError(f"baselines = {unknown[0]!r}; valid: central, alone, none")
     # Checks the settings before any image is read.
     given = Settings(**{key: value for key, value in rounds.items() if value is not None})
-    seed, how = given.seed, personalization_of(personalize, personal_lr, given)
-    private, classes = given.epsilon is not None, checked_classes(classes, given.epsilon)
+    personalization = personalization_of(personalize, personal_lr, given)
+    private = given.epsilon is not None
+    classes = checked_classes(classes, given.epsilon)
     folder = None if out is None else Path(out)
     stored = _stored_run(folder)
-    resumed, protected = stored is not None, private or given.secure
-    if private and out is not None:  # 0.4.0 has kept its baselines in `checkpoints`
-        sharing.refuse_other_weights(Path(out), ["model", "checkpoints"] * resumed)
+    if private and folder:  # 0.4.0 has kept its baselines in `checkpoints`
+        sharing.refuse_other_weights(folder, ["model", "checkpoints"] * (stored is not None))
     if data is None and columns:
         option = next(iter(columns)).replace("_", "-")
         raise InputError(f"--{option} has no effect on the digits: give PATH")
 
-    def counter(stage: str) -> Callable[[int, int], None]:
-        return lambda done, total: progress(stage, done, total, "")
-
     with contextlib.ExitStack() as stack:
-        rules = _stored_rules(folder) or RULES
-        legacy = not Rules(rules).stored_by_fed
         if shipped := data is None:
             data = _write_digits(Path(stack.enter_context(tempfile.TemporaryDirectory())))
             model = model if "model" in (model or {}) else {**_DIGITS_MODEL, **(model or {})}
             split = "dirichlet:0.5" if split == "auto" else split
-        if isinstance(data, str | Path):
-            reading = {"client": column_of(split), "rules": rules, **(columns or {})}
-            data = read_images(data, progress=counter("read"), **reading)
-        elif columns:
-            raise InputError(f"{', '.join(columns)}: columns can be chosen only for a path")
         assert data is not None
-        if isinstance(data, ImageSet) and rules < data.rules:
-            data = replace(data, rules=rules)
-        both, fixed, waiting, gone = _joined(data), None, 0, 0
-        if folder and stored and protected:
-            fixed = FixedImages.load(folder, stored.get(_CHECKSUM, 0))
-            data, waiting = fixed.narrow(data) if fixed else (data, 0)
-        read, whole = data, data if isinstance(data, ImageSet) else None
-        if whole is not None and not stored:
-            usage.check_loss(whole, task or next(iter(whole.tasks), "classification"))
-        if private:
-            task = task or next(iter(both.tasks), "classification")
-            summed.check_typed(task, {}, {})  # the images may have chosen the task
-            data = _within_budget(data, task, classes, seed, resumed=resumed)
-        task, train, test = _train_and_test(
-            data, task, seed, counter("compare"), as_before=legacy, shipped=shipped
-        )
-        if fixed:
-            train, test, gone = fixed.divide(train, test)
-        if fixed and stored and gone:
-            train, test = (each.with_classes(task, stored["classes"]) for each in (train, test))
-            parts, baselines, how = fixed.remaining_parts(train), (), None
-            if rounds.get("balance") is None:
-                rounds["balance"] = stored["balance"]
-        else:
-            parts = split_clients(train, split, clients, seed=seed, task=task, legacy=legacy)
-        skew = skews(train, task, parts.values())
-        strength = 1.0
-        if (
-            Rules(rules).balances_by_default
-            and task == "classification"
-            and rounds.get("balance") is None
-        ):
-            if given.epsilon is None:
-                strength = _default_strength(train, parts, split, rules)
-            rounds["balance"] = strength > 0
-        notes = [*train.notes, skew_note(split, *skew), *usage.causes(train, task)]
-        account = usage.account(whole, task, [*train, *test]) if whole else usage.ALL_USED
-        beside_score = [] if account.startswith(usage.ALL_USED) else [account]
-        beside_score += [sentence_on_waiting(waiting)] * bool(waiting)
-        if gone:
-            beside_score.append(f"Some {sentence_on_withdrawn(gone)} and repeat the command.")
-        if rounds.get("balance") and unevenness(class_counts(train, task).sum(0)):
-            notes.append(_BALANCED)
-        notes = [*train.warnings(notes=notes), *beside_score]
+        rules = Rules(_stored_rules(folder) or RULES)
+        job = _Job(given, split, shipped, folder, stored, rules, progress, warn)
+        images = _divide(job, _read(job, data, columns), task, classes, clients)
+        if images.num_gone:
+            baselines, personalization = (), None
+        rounds["balance"], strength = _balancing(job, images, rounds.get("balance"))
+        notes, warnings = _notes(job, images, balanced=bool(rounds["balance"]))
         for line in notes:
             warn(line)
-        counts = {name: class_counts(train.subset(p), task).sum(0) for name, p in parts.items()}
-        chosen = ModelSettings(task=task, classes=train.classes_of(task), **model or {})
-        vision = VisionTask(chosen, seed, device, legacy=legacy)
-        settings = settings_of_run(vision, rounds, stored)
-        if not stored:
-            averages = averages_for(vision, rounds, settings, lambda: [*map(len, parts.values())])
-            settings = replace(settings, averages=averages)
-        settings.check_clients(len(parts))
-        about = asdict(vision.settings) | {"split": split}
-        # A list knows its images by their contents, so their files may have new names.
-        checksum = stored[_CHECKSUM] if stored and fixed else _checksum(task, train, test)
-        about |= {_CHECKSUM: checksum} | ({} if legacy else {_RULES: rules})
-        if stored:
-            strength = stored.get(_STRENGTH, 1.0)
-        if 0 < strength < 1:
-            about[_STRENGTH] = strength
-        metric = leading_metric(task, class_counts(test, task).sum(0))
-        log = _Log(vision, settings, metric, (train, test), progress, warn)
+
+        chosen = ModelSettings(task=images.task, classes=images.classes, **model or {})
+        vision = VisionTask(chosen, given.seed, device, legacy=not rules.stored_by_fed)
+        settings = _settings(job, images, vision, rounds)
+        about = _identity(job, images, vision, strength)
+        log = _Log(vision, settings, images.metric, (images.train, images.test), progress, warn)
         if folder:
-            log.recorder, log.names = stack.enter_context(_open_record(folder)), all_names(both)
-            shown = about | asdict(settings) | ({"personalize": asdict(how)} if how else {})
+            log.recorder = stack.enter_context(_open_record(folder))
+            log.names = all_names(images.found)
+            shown = about | asdict(settings)
+            if personalization:
+                shown["personalize"] = asdict(personalization)
+                client_models.check_room(folder, vision, len(images.parts))
             log.header = header(shown, cluster_to_toml(cluster or SITES))
-            if how:
-                client_models.check_room(folder, vision, len(parts))
-            if protected and not stored:
-                FixedImages.of(read, train, test, parts).save(folder, checksum)
-        _prepare(vision, train, test, progress)
-        if private:  # as deep images are scaled, whether or not there are any
-            vision.levels = OWN_EXTREMES
-
-        workload = ImageWorkload(vision, train, test)
-        workload.num_pooled = len(train) if Rules(rules).limits_balancing else 0
-        workload.balance_as_in(rules)
-        workload.max_strength = strength if settings.balance else 1.0
+            if job.is_protected and not stored:
+                fixed = FixedImages.of(images.listed, images.train, images.test, images.parts)
+                fixed.save(folder, about[_CHECKSUM])
+        workload = _workload(job, images, vision, settings, strength)
         log.shifts = workload.answer_shifts(settings)
-        vision.held_back = workload.held_back(settings)
-        vision.overfavours_rare = workload.overfavours_rare(settings)
-        tests = _test_parts(test, task, split, counts, seed)
-        options = {
-            "tests": tests,
-            "cluster": cluster,
-            "eval_every": math.ceil(settings.rounds / 10) if eval_every is None else eval_every,
-            "about": about,
-        }
 
-        def stage(kind: str) -> dict[str, Any]:
-            kept = folder and (kind == "federated" or not private)  # baselines have no noise
-            own = folder / "checkpoints" / kind if folder and kept else None
-            return options | {"folder": own, "on_round": log}
-
-        table = Clients(
-            run=settings.name,
-            metric=metric,
-            classes=list(chosen.classes),
-            sizes={name: len(part) for name, part in parts.items()},
-            counts=[row.tolist() for row in counts.values()],
-            data="digits" if shipped else train.root.name,
-            notes=notes,
-            warnings=[
-                n
-                for n in notes
-                if SCORES_TOO_HIGH in n or LIKE_IID in n or n in (*beside_score, SPLIT_NOT_READ)
-            ],
-            skews={"split": skew[0], "iid": skew[1]},
-        )
-        log.begin("federated", settings.name, list(parts), log.without_names(table))
-        result = simulate(
-            workload, parts, settings, trace=True, ended=gone > 0, **stage("federated")
-        )
-        held = {
-            name: [chosen.classes[i] for i in np.flatnonzero(n).tolist()]
-            for name, n in counts.items()
-        }
-        result.notes.extend(attendance.warnings(attendance.attendance(result.rounds, held)))
-        result.notes.extend([whom_the_budget_protects(train)] * private)
-        federated = log.end(result)
-        if not any(each.clients for each in federated.rounds):
-            raise ThinwireError("\n".join(["no client delivered an update.", *federated.notes]))
+        tests = _test_parts(images.test, images.task, split, images.counts, given.seed)
+        if eval_every is None:
+            eval_every = math.ceil(settings.rounds / 10)
+        options = {"cluster": cluster, "eval_every": eval_every, "about": about}
+        runs = _Runs(job, images, tests, workload, settings, log, options)
+        federated = runs.federate(notes, warnings)
         if folder:
             shifts = log.shifts_of(federated)
-            _export(vision, federated, test, folder, shifts, with_pictures=not private)
-            if client_models.remove_earlier(folder) and not how:
+            _export(vision, federated, images.test, folder, shifts, with_pictures=not private)
+            if client_models.remove_earlier(folder) and not personalization:
                 warn("The personalized models of the earlier run in this folder are removed.")
-        pooled, singles, own = None, {}, None
-        if how:
-            single = workload.for_one_client()
-            models = personalized(single, parts, settings, federated, how)
-            by_client = {
-                name: single.answer_shifts(settings, single.class_counts(part))
-                for name, part in parts.items()
-            }
-            own = log.personalize(models, by_client, tests, folder)
-        if "central" in baselines:
-            log.begin("central", "central", ["central"])
-            pooled = log.end(central(workload, parts, settings, **stage("central")))
-        if "alone" in baselines:
-            each = stage("alone") | {"eval_every": 0}
-            runs = alone(workload.for_one_client(), parts, settings, **each)
-            for name in itertools.islice((n for n in parts if len(parts[n])), MAX_ALONE):
-                log.begin("alone", f"{name} alone", [name])
-                singles[name] = log.end(next(runs)[1])
-        if own:
-            others = {
-                "the global model": _by_client([federated], metric),
-                "the client alone": _by_client(singles.values(), metric),
-            }
-            if task == "classification":
-                constant = client_models.commonest_class_scores(test, tests, counts, metric)
-                others["always answering its commonest class"] = constant
-            log.writer_of(own.run).note(federated.time, client_models.comparison(own, others))
-        for line in _warnings_on_folder(folder, both, private=private) if folder else ():
+        personal = runs.personalize(federated, personalization) if personalization else None
+        pooled = runs.train_centrally() if "central" in baselines else None
+        singles = runs.train_each_alone() if "alone" in baselines else {}
+        if personal:
+            runs.compare(personal, federated, singles.values())
+        for line in _warnings_on_folder(folder, images.found, private=private) if folder else ():
             warn(line)
             log.writer_of(settings.name).note(federated.time, log.names.cut(line))
     vision.model.load_state_dict(federated.model.state_dict())
@@ -361,10 +241,286 @@ def train_images(
         federated=federated,
         central=pooled,
         alone=singles,
-        parts=parts,
+        parts=images.parts,
         tests=tests,
-        personalized=own,
+        personalized=personal,
     )
+
+
+@dataclass(frozen=True)
+class _Job:
+    """What is known before any image is read.
+
+    Attributes:
+        given: The user's settings, without the model's defaults.
+        shipped: Whether the images are thinwire's digits.
+        stored: The settings of the run that is resumed.
+    """
+
+    given: Settings
+    split: str
+    shipped: bool
+    folder: Path | None
+    stored: dict[str, Any] | None
+    rules: Rules
+    progress: Progress
+    warn: Callable[[str], None]
+
+    @property
+    def is_private(self) -> bool:
+        return self.given.epsilon is not None
+
+    @property
+    def is_protected(self) -> bool:
+        return self.is_private or self.given.secure
+
+    def counter(self, stage: str) -> Callable[[int, int], None]:
+        return lambda done, total: self.progress(stage, done, total, "")
+
+
+@dataclass(frozen=True)
+class _Division:
+    """A run's images, divided into the test set and the clients' parts of the training set.
+
+    Attributes:
+        found: All images that were read.
+        listed: The same without the new images, which wait if the run `is_fixed` to a list.
+        num_gone: The images of that list that have been withdrawn.
+    """
+
+    task: str
+    train: ImageSet
+    test: ImageSet
+    parts: dict[str, np.ndarray]
+    found: ImageSet
+    listed: Data
+    is_fixed: bool
+    num_waiting: int
+    num_gone: int
+
+    @property
+    def classes(self) -> tuple[str, ...]:
+        return self.train.classes_of(self.task)
+
+    @cached_property
+    def counts(self) -> dict[str, np.ndarray]:
+        """Each client's class counts."""
+        return {
+            name: class_counts(self.train.subset(part), self.task).sum(0)
+            for name, part in self.parts.items()
+        }
+
+    @cached_property
+    def metric(self) -> str:
+        return leading_metric(self.task, class_counts(self.test, self.task).sum(0))
+
+    @cached_property
+    def skews(self) -> tuple[float, float]:
+        """The skew of this split, and that of a random one."""
+        return skews(self.train, self.task, self.parts.values())
+
+
+def _read(job: _Job, data: str | Path | Data, columns: Mapping[str, Any] | None) -> Data:
+    if isinstance(data, str | Path):
+        reading = {"client": column_of(job.split), "rules": job.rules.number, **(columns or {})}
+        data = read_images(data, progress=job.counter("read"), **reading)
+    elif columns:
+        raise InputError(f"{', '.join(columns)}: columns can be chosen only for a path")
+    if isinstance(data, ImageSet):
+        return replace(data, rules=min(data.rules, job.rules.number))
+    return data
+
+
+def _divide(
+    job: _Job, data: Data, task: str | None, classes: Sequence[str], clients: int | None
+) -> _Division:
+    stored, seed = job.stored, job.given.seed
+    legacy = not job.rules.stored_by_fed
+    found = _joined(data)
+    fixed = None
+    if job.folder and stored and job.is_protected:
+        fixed = FixedImages.load(job.folder, stored.get(_CHECKSUM, 0))
+    listed, num_waiting = fixed.narrow(data) if fixed else (data, 0)
+    if isinstance(listed, ImageSet) and not stored:
+        usage.check_loss(listed, task or next(iter(listed.tasks), "classification"))
+    usable = listed
+    if job.is_private:
+        task = task or next(iter(found.tasks), "classification")
+        summed.check_typed(task, {}, {})  # the images may have chosen the task
+        usable = _within_budget(listed, task, classes, seed, resumed=stored is not None)
+    task, train, test = _train_and_test(
+        usable, task, seed, job.counter("compare"), as_before=legacy, shipped=job.shipped
+    )
+    num_gone = 0
+    if fixed:
+        train, test, num_gone = fixed.divide(train, test)
+    if fixed and stored and num_gone:
+        train, test = (side.with_classes(task, stored["classes"]) for side in (train, test))
+        parts = fixed.remaining_parts(train)
+    else:
+        parts = split_clients(train, job.split, clients, seed=seed, task=task, legacy=legacy)
+    return _Division(task, train, test, parts, found, listed, bool(fixed), num_waiting, num_gone)
+
+
+def _balancing(job: _Job, images: _Division, balance: bool | None) -> tuple[bool | None, float]:
+    """Whether the run balances its classes, and how strongly. `balance` is the user's choice."""
+    if balance is None and job.stored and images.num_gone:
+        balance = job.stored["balance"]
+    strength = 1.0
+    if balance is None and job.rules.balances_by_default and images.task == "classification":
+        if not job.is_private:
+            strength = _default_strength(images.train, images.parts, job.split, job.rules)
+        balance = strength > 0
+    return balance, job.stored.get(_STRENGTH, 1.0) if job.stored else strength
+
+
+def _notes(job: _Job, images: _Division, *, balanced: bool) -> tuple[list[str], list[str]]:
+    """All notes on the images, and those of them that belong beside the score."""
+    train, task = images.train, images.task
+    notes = [*train.notes, skew_note(job.split, *images.skews), *usage.causes(train, task)]
+    if balanced and unevenness(class_counts(train, task).sum(0)):
+        notes.append(_BALANCED)
+    unused = []
+    if isinstance(images.listed, ImageSet):
+        account = usage.account(images.listed, task, [*train, *images.test])
+        if not account.startswith(usage.ALL_USED):
+            unused.append(account)
+    if images.num_waiting:
+        unused.append(sentence_on_waiting(images.num_waiting))
+    if images.num_gone:
+        unused.append(f"Some {sentence_on_withdrawn(images.num_gone)} and repeat the command.")
+    notes = [*train.warnings(notes=notes), *unused]
+    return notes, [
+        note
+        for note in notes
+        if SCORES_TOO_HIGH in note or LIKE_IID in note or note in (*unused, SPLIT_NOT_READ)
+    ]
+
+
+def _settings(
+    job: _Job, images: _Division, vision: VisionTask, rounds: Mapping[str, Any]
+) -> Settings:
+    settings = settings_of_run(vision, rounds, job.stored)
+    sizes = [len(part) for part in images.parts.values()]
+    if not job.stored:
+        settings = replace(settings, averages=averages_for(vision, rounds, settings, lambda: sizes))
+    settings.check_clients(len(sizes))
+    return settings
+
+
+def _identity(job: _Job, images: _Division, vision: VisionTask, strength: float) -> dict[str, Any]:
+    """What a run stores beside its settings, and must find unchanged when it resumes."""
+    about = asdict(vision.settings) | {"split": job.split}
+    if job.stored and images.is_fixed:
+        # A list knows its images by their contents, so their files may have new names.
+        about[_CHECKSUM] = job.stored[_CHECKSUM]
+    else:
+        about[_CHECKSUM] = _checksum(images.task, images.train, images.test)
+    if job.rules.stored_by_fed:
+        about[_RULES] = job.rules.number
+    if 0 < strength < 1:
+        about[_STRENGTH] = strength
+    return about
+
+
+def _workload(
+    job: _Job, images: _Division, vision: VisionTask, settings: Settings, strength: float
+) -> ImageWorkload:
+    """Prepares `vision` for these images, which computes a frozen backbone's features."""
+    _prepare(vision, images.train, images.test, job.progress)
+    if job.is_private:  # as deep images are scaled, whether or not there are any
+        vision.levels = OWN_EXTREMES
+    workload = ImageWorkload(vision, images.train, images.test)
+    workload.num_pooled = len(images.train) if job.rules.limits_balancing else 0
+    workload.balance_as_in(job.rules.number)
+    workload.max_strength = strength if settings.balance else 1.0
+    vision.held_back = workload.held_back(settings)
+    vision.overfavours_rare = workload.overfavours_rare(settings)
+    return workload
+
+
+@dataclass(frozen=True)
+class _Runs:
+    """The trainings of a study. They share one model, and write to the log one after the other."""
+
+    job: _Job
+    images: _Division
+    tests: dict[str, np.ndarray]
+    workload: ImageWorkload
+    settings: Settings
+    log: _Log
+    options: dict[str, Any]
+
+    def _options_of(self, kind: str) -> dict[str, Any]:
+        is_kept = kind == "federated" or not self.job.is_private  # baselines have no noise
+        folder = self.job.folder / "checkpoints" / kind if self.job.folder and is_kept else None
+        return self.options | {"tests": self.tests, "folder": folder, "on_round": self.log}
+
+    def federate(self, notes: list[str], warnings: list[str]) -> Result:
+        images, log = self.images, self.log
+        table = Clients(
+            run=self.settings.name,
+            metric=images.metric,
+            classes=list(images.classes),
+            sizes={name: len(part) for name, part in images.parts.items()},
+            counts=[row.tolist() for row in images.counts.values()],
+            data="digits" if self.job.shipped else images.train.root.name,
+            notes=notes,
+            warnings=warnings,
+            skews={"split": images.skews[0], "iid": images.skews[1]},
+        )
+        log.begin("federated", self.settings.name, list(images.parts), log.without_names(table))
+        options = self._options_of("federated") | {"ended": images.num_gone > 0}
+        result = simulate(self.workload, images.parts, self.settings, trace=True, **options)
+        held = {
+            name: [images.classes[i] for i in np.flatnonzero(counts).tolist()]
+            for name, counts in images.counts.items()
+        }
+        result.notes.extend(attendance.warnings(attendance.attendance(result.rounds, held)))
+        if self.job.is_private:
+            result.notes.append(whom_the_budget_protects(images.train))
+        result = log.end(result)
+        if not any(closed.clients for closed in result.rounds):
+            raise ThinwireError("\n".join(["no client delivered an update.", *result.notes]))
+        return result
+
+    def personalize(self, federated: Result, how: Personalization) -> Scores:
+        single = self.workload.for_one_client()
+        models = personalized(single, self.images.parts, self.settings, federated, how)
+        shifts = {
+            name: single.answer_shifts(self.settings, single.class_counts(part))
+            for name, part in self.images.parts.items()
+        }
+        return self.log.personalize(models, shifts, self.tests, self.job.folder)
+
+    def train_centrally(self) -> Result:
+        self.log.begin("central", "central", ["central"])
+        options = self._options_of("central")
+        return self.log.end(central(self.workload, self.images.parts, self.settings, **options))
+
+    def train_each_alone(self) -> dict[str, Result]:
+        parts = self.images.parts
+        options = self._options_of("alone") | {"eval_every": 0}
+        runs = alone(self.workload.for_one_client(), parts, self.settings, **options)
+        results = {}
+        for name in itertools.islice((name for name in parts if len(parts[name])), MAX_ALONE):
+            self.log.begin("alone", f"{name} alone", [name])
+            results[name] = self.log.end(next(runs)[1])
+        return results
+
+    def compare(self, personal: Scores, federated: Result, singles: Iterable[Result]) -> None:
+        """Note how the personalized models score beside the others."""
+        images = self.images
+        others = {
+            "the global model": _by_client([federated], images.metric),
+            "the client alone": _by_client(singles, images.metric),
+        }
+        if images.task == "classification":
+            others["always answering its commonest class"] = client_models.commonest_class_scores(
+                images.test, self.tests, images.counts, images.metric
+            )
+        comparison = client_models.comparison(personal, others)
+        self.log.writer_of(personal.run).note(federated.time, comparison)
 
 
 def _joined(data: ImageSet | tuple[ImageSet, ImageSet]) -> ImageSet:
@@ -424,7 +580,7 @@ def _stored_rules(folder: Path | None) -> int | None:
 
 
 def _default_strength(
-    train: ImageSet, parts: Mapping[str, np.ndarray], split: str, rules: int
+    train: ImageSet, parts: Mapping[str, np.ndarray], split: str, rules: Rules
 ) -> float:
     """How strongly a run balances, from 0 to 1, unless `Settings.balance` is given.
 
@@ -435,7 +591,7 @@ def _default_strength(
     if named:
         return 1.0
     counts = class_counts(train, "classification").sum(0)
-    return unevenness(counts) if Rules(rules).balances_by_degrees else float(uneven(counts))
+    return unevenness(counts) if rules.balances_by_degrees else float(uneven(counts))
 
 
 def _train_and_test(
