@@ -23,7 +23,11 @@ LabelColumn = Annotated[
 ImageColumn = Annotated[str | None, _column("The column with the images' names.")]
 GroupColumn = Annotated[
     str | None,
-    _column("The column, such as a patient's id, whose images must stay together in a split."),
+    _column(
+        "The column, such as a patient's id, whose images must stay together in a split. "
+        "`folder` takes each image's folder, and `path:REGEX` takes what the expression's "
+        "parentheses match in its path."
+    ),
 ]
 MaskNames = Annotated[
     str | None,

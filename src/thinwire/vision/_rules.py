@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-RULES = 6
+RULES = 7
 """The number that a new run gets."""
 
 
@@ -75,3 +75,6 @@ class Rules:
     guards_renamed_labels = _Since(6)
     trains_on_huge_groups = _Since(6)
     balances_by_degrees = _Since(6)
+
+    # Version 0.9
+    matches_decimal_names = _Since(7)

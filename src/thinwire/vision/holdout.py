@@ -12,6 +12,7 @@ from thinwire.vision._fingerprints import Fingerprints as Fingerprints
 from thinwire.vision._fingerprints import Progress, fingerprints
 from thinwire.vision._rules import Rules
 from thinwire.vision.images import ImageSet
+from thinwire.vision.readers._path_ids import HOW_TO_MATCH
 from thinwire.vision.readers.account import some
 from thinwire.vision.splits import classes_shown, train_test, without_patients_of
 
@@ -108,7 +109,9 @@ def compare_copies(
 SCORES_TOO_HIGH = "The scores are too high"
 """How a note begins that belongs beside the result."""
 
-NO_PATIENTS = "The data name no patients. Scores are too high if one is on both sides."
+NO_PATIENTS = (
+    f"The data name no patients. Scores are too high if one is on both sides. {HOW_TO_MATCH}."
+)
 
 
 def held_out(why: str, num_test: int, num_images: int) -> str:

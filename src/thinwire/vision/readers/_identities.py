@@ -104,7 +104,7 @@ def group_images(
         for record in records
     ]
     doubtful = _drop_placeholders(folder, ids) if folder.rules.knows_placeholders else set()
-    if guess and folder.chosen.group != FOLDER:
+    if guess and folder.chosen.group != FOLDER and not folder.chosen.is_pattern(folder.columns):
         _add_ids_of_folders(folder, records, ids)
     names = Counter(name for own in ids for _, name in own)
     names.update(patient for _, patient in sorted(folder.lesions_of_patients))

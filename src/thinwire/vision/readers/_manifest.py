@@ -52,6 +52,8 @@ def positions(header: Sequence[str], chosen: Chosen) -> dict[str, int]:
     keys = list(map(key_of, header))
     given = {"image": chosen.image, "label": chosen.label, "patient": chosen.group}
     given["site"] = chosen.client
+    if chosen.is_pattern(header):
+        del given["patient"]
     wanted = {name: key_of(given.get(name) or name) for name in (*COLUMNS, *FURTHER_COLUMNS)}
     return {name: keys.index(key) for name, key in wanted.items() if key in keys}
 
@@ -164,7 +166,8 @@ class Manifest:
                 f"{file} is a manifest, so --masks, --label {FOLDER} and --group {FOLDER} have no "
                 "effect. Leave the option out, or move the manifest away"
             )
-        for column, name in (("label", chosen.label), ("patient", chosen.group)):
+        group = None if chosen.is_pattern(self._header) else chosen.group
+        for column, name in (("label", chosen.label), ("patient", group)):
             if name and column not in self._at:
                 raise InputError(f"{file} has no column {name!r}; {nearest(name, self._header)}")
         keys = list(map(key_of, self._header))

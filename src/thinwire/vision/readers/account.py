@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from thinwire.errors import InputError, nearest
 from thinwire.vision.images import Record
+from thinwire.vision.readers._path_ids import HOW_TO_MATCH
 from thinwire.vision.readers.columns import FOLDER, column_name, key_of
 from thinwire.vision.readers.folder import Folder, is_picture, stem
 
@@ -151,11 +152,15 @@ def check_chosen(folder: Folder) -> None:
         name = getattr(folder.chosen, option)
         if name is None or key_of(name) in known or (name == FOLDER and option != "image"):
             continue
+        if option == "group" and folder.chosen.is_pattern(folder.columns):
+            continue
         if option == "label":  # it may list the columns of several findings
             name = next((part for part in name.split(",") if key_of(part) not in known), None)
             if name is None:
                 continue
         hint = nearest(name, list(known.values())[:50]) if known else "no table names these images"
+        if option == "group":
+            hint += f"\n{HOW_TO_MATCH}"
         raise InputError(f"--{option} {name}: no such column; {hint}{causes(folder, {})}")
 
 

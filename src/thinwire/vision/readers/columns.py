@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
 FOLDER = "folder"
 """Chosen in place of a column, it means the folder that an image is in."""
+
+PATH = "path:"
+"""Chosen in place of the patients' column, it begins a regular expression for an image's path."""
 
 NO_MASKS = "none"
 """Chosen in place of the masks' names, it means that no picture is a mask."""
@@ -49,6 +52,10 @@ class Chosen(NamedTuple):
     client: str | None = None
     masks: str | None = None
 
+    def is_pattern(self, header: Container[str]) -> bool:
+        """Whether `group` is a pattern on the paths. A column of that very name comes first."""
+        return (self.group or "").startswith(PATH) and self.group not in header
+
 
 def key_of(name: str) -> str:
     """A column's name in lower case, without spaces and punctuation."""
@@ -81,6 +88,8 @@ def roles_of(header: Sequence[str], chosen: Chosen) -> dict[str, int]:
     for role, name in given.items():
         if name is not None:
             names[role] = [] if name == FOLDER and role != "image" else [key_of(name)]
+    if chosen.is_pattern(header):
+        del names["patient"]
     if chosen.group is not None:
         del names["lesion"]
     if chosen.label is not None and key_of(chosen.label) in keys:

@@ -97,6 +97,7 @@ class Index:
         paths: the files.
         keys: gives what `nearest` finds a file by, in place of its stem.
         uploads: also try names as `uploaded_as` gives them.
+        decimals: also try 1001 for 1001.0, as pandas writes a column of numbers that has a gap.
     """
 
     def __init__(
@@ -104,9 +105,11 @@ class Index:
         paths: Iterable[str],
         keys: Callable[[str], Iterable[str]] = lambda path: [stem(path)],
         uploads: bool = False,
+        decimals: bool = False,
     ):
         self._paths: dict[str, list[str]] = defaultdict(list)
         self._uploads = uploads
+        self._decimals = decimals
         for path in paths:
             for key in keys(path):
                 self._paths[key].append(path)
@@ -122,6 +125,8 @@ class Index:
         key = stem(name)
         if self._uploads and key not in self._paths:
             key = uploaded_as(stem(unquote(name)))
+        if self._decimals and key not in self._paths:
+            key = re.sub(r"^(\d+)[.,]0+$", r"\1", key)
         return self.nearest(key, near, name)
 
     def nearest(self, key: str, near: str, name: str = "", among: int | None = None) -> list[str]:
@@ -256,7 +261,11 @@ class Folder:
     @cached_property
     def index(self) -> Index:
         """Of `images`."""
-        return Index(self.images, uploads=self.rules.matches_uploaded_names)
+        return Index(
+            self.images,
+            uploads=self.rules.matches_uploaded_names,
+            decimals=self.rules.matches_decimal_names,
+        )
 
     def images_under(self, place: str) -> list[str]:
         """The images in a folder and its subfolders."""

@@ -29,6 +29,7 @@ from thinwire.vision.images import (
 from thinwire.vision.readers import account
 from thinwire.vision.readers._copies import group_copies
 from thinwire.vision.readers._folder_doubts import doubts, shared_photos
+from thinwire.vision.readers._group_doubts import notes_on_chosen_groups
 from thinwire.vision.readers._identities import group_images
 from thinwire.vision.readers._manifest import Manifest
 from thinwire.vision.readers._manifest_search import (
@@ -37,6 +38,7 @@ from thinwire.vision.readers._manifest_search import (
     note_other_tables,
     refuse_unread_manifests,
 )
+from thinwire.vision.readers._path_ids import PatternError, read_ids_in_paths
 from thinwire.vision.readers._unused_ids import notes_on_unused_ids
 from thinwire.vision.readers.check import checked
 from thinwire.vision.readers.classes import read_classes
@@ -101,7 +103,8 @@ def read_images(
         label: the column with the classes, or "folder" for class folders. The columns of several
             findings are separated by commas.
         image: the column with the images' names.
-        group: the column whose images stay together, or "folder" for each image's own folder.
+        group: the column whose images stay together, "folder" for each image's own folder, or
+            "path:" and a regular expression whose parentheses take the id from an image's path.
         client: the column that names each image's site.
         masks: the folder or the word in their names by which masks are known, or "none". Several,
             separated by commas, are a class each.
@@ -141,7 +144,7 @@ def read_images(
             if folder.rules.guards_edited_manifests and not (layout or folder.only):
                 refuse_unread_manifests(folder)
             images = _guessed(folder, os.fspath(path), layout, check_all, patients_per_site)
-        except ManifestError:
+        except (ManifestError, PatternError):
             raise
         except InputError as error:
             raise LayoutError("\n".join([str(error), *notes, TO_MANIFEST])) from None
@@ -343,8 +346,11 @@ def _labelled(record: Record) -> bool:
 
 
 def _group(folder: Folder, records: list[Record], per_site: bool, guess: bool) -> None:
+    if folder.chosen.is_pattern(folder.columns):
+        read_ids_in_paths(folder, records)
     if folder.rules.joins_all_ids:
         group_images(folder, records, per_site=per_site, guess=guess)
+        folder.notes += notes_on_chosen_groups(folder, records)
         folder.notes += notes_on_unused_ids(folder, records, per_site)
     if per_site:
         _check_patients_and_sites(records)

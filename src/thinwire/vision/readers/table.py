@@ -303,7 +303,8 @@ def _entries(folder: Folder, table: _Table, asked: dict[str, set[str]]) -> Itera
         is_picture(name) or folder.index.matches(name, file) for name in images
     ):
         tasks = []  # it may list the classes, and then no image is lost with its rows
-    masks = Index((folder.masks or folder.pictures) if "mask" in at else [])
+    pictures = (folder.masks or folder.pictures) if "mask" in at else []
+    masks = Index(pictures, decimals=folder.rules.matches_decimal_names)
     names = list(map(column_name, header))
     depth = 3 if folder.rules.reads_nested_folders else 1
     parents = {pair for row in rows for pair in enumerate(_parents(row.at(at["image"]), depth))}
