@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
-from contextlib import suppress
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -204,7 +206,7 @@ def train(
     tuned = parse_members(add_tuned or [])
     from thinwire.api import skin
 
-    with shown() as progress:
+    with _saying_how_to_resume(), shown() as progress:
         results = skin.train(
             data,
             out,
@@ -228,6 +230,7 @@ def train(
             epsilon=epsilon,
             delta=delta,
             classes=() if classes is None else class_list(classes),
+            say=_say,
         )
     if results:
         from thinwire.skin.report import detector_comparison, headline
@@ -241,6 +244,19 @@ def train(
                 printing.page().print(part)
         print(printing.printable(f"{headline(results)}\nReport: {out / 'report.html'}"))
         print(f"Try it: thinwire skin page {quote(str(out))}\n{NOTICE}")
+
+
+def _say(line: str) -> None:
+    print(line, file=sys.stderr)  # the progress bars make room for this, but not for a console
+
+
+@contextmanager
+def _saying_how_to_resume() -> Iterator[None]:
+    try:
+        yield
+    except KeyboardInterrupt:
+        _say("To resume, repeat the command. The features and checkpoints so far are kept.")
+        raise
 
 
 def predict(

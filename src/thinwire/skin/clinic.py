@@ -110,7 +110,7 @@ class Clinic:
             ),
         }
 
-    def test(self, final: Sequence[Tensor], gaussian: Tensor) -> dict[str, Any]:
+    def test(self, final: Sequence[heads.Head], gaussian: Tensor) -> dict[str, Any]:
         """Score the test images, and the boxes of the images that the detector hasn't seen."""
         (boxes, features), rows = self.encoded, self.folds == TEST
         overlaps: dict[str, list[float]] = {"val": [], "test": []}

@@ -115,7 +115,17 @@ class Encoders:
     def detector_features(self, batch: Batch) -> list[Tensor]:
         """The whole images' pooled vectors, then the maps that the detector reads."""
         assert self.for_detector is not None
-        return self._run(self.for_detector, True, batch, [(i, None) for i in range(batch.count)])
+        return self.whole_features(self.for_detector, batch)
+
+    def whole_features(self, backbone: Backbone, batch: Batch) -> list[Tensor]:
+        """One backbone's pooled vectors of the whole images, and its maps for the detector."""
+        views = [(i, None) for i in range(batch.count)]
+        return self._run(backbone, backbone is self.for_detector, batch, views)
+
+    def share_not_cached(self, backbone: Backbone, keys: Sequence[str]) -> float:
+        """The share of these images whose `whole_features` are still to be computed."""
+        cached = self._cache(backbone, backbone is self.for_detector)
+        return sum(_view_key(key, None) not in cached for key in keys) / len(keys)
 
     def encode(
         self, batch: Batch, detector: Tensor | None
@@ -149,10 +159,14 @@ class Encoders:
             return to_pixels(crop(batch.load(i), box), backbone.size)
 
         if batch.keys:
-            keys = [f"{batch.keys[i]} {box}" for i, box in views]
+            keys = [_view_key(batch.keys[i], box) for i, box in views]
             return self._cache(backbone, with_maps).get(keys, pixels)
         stacked = torch.stack([pixels(view) for view in range(len(views))]).to(self.device)
         return [x.cpu() for x in self._pooled(backbone, with_maps)(stacked)]
+
+
+def _view_key(image_key: str, box: Corners | None) -> str:
+    return f"{image_key} {box}"
 
 
 def pretrained(name: str, size: int) -> Backbone:

@@ -63,13 +63,18 @@ class Fit:
     privacy budget left the novelty check out.
     """
 
-    heads: list[Tensor]
+    heads: Sequence[heads.Head]
     blends: dict[str, Blend]
     counts: Tensor
     gaussian: Tensor
     limit: float
     logits: Tensor
     labels: Tensor
+
+    @property
+    def has_hidden_layers(self) -> bool:
+        """Whether the heads are more than linear."""
+        return any(isinstance(head, heads.MixedHead) for head in self.heads)
 
 
 def ask_locally(clinic: Clinic) -> Ask:
@@ -149,6 +154,48 @@ def with_tiny_offsets(
     return {name: Blend(weights[i].clone(), offsets[i].clone()) for i, name in enumerate(blends)}
 
 
+Calibration = tuple[float, Tensor, float]
+"""The scale, the offsets, and the log loss with both."""
+
+
+class Calibrator:
+    """Calibrates the logits of held-out images with these labels, which are all in one place."""
+
+    def __init__(
+        self, labels: Tensor, counts: Tensor, solver: Callable[..., Calibration] = calibrate
+    ):
+        self._labels, self._counts, self._solver = labels, counts, solver
+        self._say = class_weights(counts, labels.bincount(minlength=len(counts)))
+
+    def __call__(self, logits: Tensor) -> Calibration:
+        rows = self._say[self._labels] > 0
+        return self._solver(logits[rows], self._labels[rows], self._say * self._counts, self._say)
+
+    def blends(
+        self,
+        members: Sequence[Member],
+        logits: Tensor,
+        calibrations: Sequence[Calibration],
+        frozen: int = 0,
+    ) -> dict[str, Blend]:
+        """`Fit.blends`, from each member's logits and calibration. `frozen` is as in `teams_of`."""
+        labels, counts = self._labels, self._counts
+        blends = {
+            str(members[i]): Blend(scale * torch.eye(len(members))[i], offsets)
+            for i, (scale, offsets, _) in enumerate(calibrations)
+        }
+        for name, weights in teams_of(members, blends, frozen).items():
+            scale, offsets, _ = self(torch.tensordot(weights, logits, 1))
+            blends[name] = Blend(scale * weights, offsets)
+
+        def sums_at(weights: Tensor, points: Tensor) -> Tensor:
+            pairs = zip(torch.tensordot(weights, logits, 1), points, strict=True)
+            sums = [loss_sums(x, labels, counts, len(labels), 1, at) for x, at in pairs]
+            return torch.stack(sums)
+
+        return with_tiny_offsets(blends, 1 - self._say, len(labels), sums_at)
+
+
 def fit_heads(
     ask: Ask,
     members: Sequence[Member],
@@ -178,33 +225,18 @@ def fit_heads(
     rows = heads.scorable(torch.cat([reply["logits"][0][0] for reply in replies]), labels)
     labels, counts = labels[rows], moments[0].counts_FC.sum(0)
     check_validation(len(labels.unique()))
-    final, chosen, blends = [], [], {}
-    say = class_weights(counts, labels.bincount(minlength=len(counts)))
-
-    def calibrated(logits: Tensor) -> tuple[float, Tensor, float]:
-        own = say[labels] > 0
-        solver = calibrate_by_lbfgs if fine_tuned else calibrate
-        return solver(logits[own], labels[own], say * counts, say)
-
-    for i, member in enumerate(members):
+    calibrator = Calibrator(labels, counts, calibrate_by_lbfgs if fine_tuned else calibrate)
+    final, chosen, calibrations = [], [], []
+    for i in range(len(members)):
         options = torch.cat([reply["logits"][i] for reply in replies], 1)[:, rows]
-        calibrations = [calibrated(option) for option in options]
-        best = int(torch.tensor([loss for _, _, loss in calibrations]).argmin())
-        scale, offsets, _ = calibrations[best]
-        blends[str(member)] = Blend(scale * torch.eye(len(members))[i], offsets)
+        tried = [calibrator(option) for option in options]
+        best = int(torch.tensor([loss for _, _, loss in tried]).argmin())
+        calibrations.append(tried[best])
         final.append(moments[i].heads(None if i < frozen else last, shrink_means)[best].clone())
         chosen.append(options[best].clone())
         progress("Calibrating", i + 1, len(members))
     logits = torch.stack(chosen)
-    for name, weights in teams_of(members, blends, frozen).items():
-        scale, offsets, _ = calibrated(torch.tensordot(weights, logits, 1))
-        blends[name] = Blend(scale * weights, offsets)
-
-    def sums_at(weights: Tensor, points: Tensor) -> Tensor:
-        pairs = zip(torch.tensordot(weights, logits, 1), points, strict=True)
-        return torch.stack([loss_sums(x, labels, counts, len(labels), 1, at) for x, at in pairs])
-
-    blends = with_tiny_offsets(blends, 1 - say, len(labels), sums_at)
+    blends = calibrator.blends(members, logits, calibrations, frozen)
     limit = float(distances.quantile(FAMILIAR, interpolation="higher"))
     return Fit(
         final, blends, counts, moments[0].gaussian(None if frozen else last), limit, logits, labels

@@ -10,10 +10,13 @@ Shapes: N images, D features, M blocks of K features, C classes, F folds, S shri
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from thinwire.skin._hidden_layer import Network, Scaling
 from thinwire.skin.calibration import PRESENT
 from thinwire.skin.calibration import calibrate as calibrate
 from thinwire.skin.folds import NUM_FOLDS
@@ -145,8 +148,22 @@ def _shrunk(means_MCK: Tensor, counts_C: Tensor, within: Tensor, root: Tensor) -
     return (whitened @ axes.mT * trust) @ axes @ root.mT
 
 
-def logits(x_ND: Tensor, head: Tensor) -> Tensor:
+@dataclass(frozen=True)
+class MixedHead:
+    """A linear head and a network with a hidden layer, whose logits are added."""
+
+    linear: Tensor
+    scaling: Scaling
+    network: Network
+
+
+Head = Tensor | MixedHead
+
+
+def logits(x_ND: Tensor, head: Head) -> Tensor:
     """N × C for one head, or S × N × C for a stack."""
+    if isinstance(head, MixedHead):
+        return logits(x_ND, head.linear) + head.network(head.scaling(x_ND))
     return x_ND @ head[..., : x_ND.shape[1], :] + head[..., -1:, :]
 
 

@@ -17,6 +17,7 @@ from torch import Tensor
 from thinwire._base.files import read_text, write_whole
 from thinwire.errors import InputError
 from thinwire.skin import heads
+from thinwire.skin._hidden_layer import Network, Scaling
 from thinwire.skin.encoders import Batch, Encoders, open_image
 from thinwire.skin.fitting import Blend, Fit, divisors
 from thinwire.skin.object_detector import detections, load_detector, save_detector
@@ -36,7 +37,10 @@ from thinwire.vision.task import VisionTask
 
 __all__ = ["SkinModel", "load_model", "save_model"]
 
-_FORMAT = 1
+_LINEAR_FORMAT = 1
+_FORMAT = 2
+"""With hidden layers. Up to 0.8, thinwire would ignore them, so it must refuse such a model."""
+
 _BATCH = 8
 _WARNING = "This picture is unlike the training images. Its probabilities are unreliable."
 _CAUTION = (
@@ -107,7 +111,7 @@ class SkinModel:
     def _classify(self, batch: Batch, sizes: Sequence[tuple[int, int]]) -> Iterator[dict[str, Any]]:
         stored = self.tensors
         boxes, features = self.encoders.encode(batch, stored.get("detector"))
-        logits = torch.stack([heads.logits(x, stored[f"head.{i}"]) for i, x in enumerate(features)])
+        logits = torch.stack([heads.logits(x, _head(stored, i)) for i, x in enumerate(features)])
         blend = Blend(stored["weights"], stored["offsets"])
         usual = blend.probabilities(logits, stored["counts"])
         weights = stored["counts"].sign()
@@ -133,6 +137,22 @@ class SkinModel:
             } | ({"caution": self.caution} if self.caution else {})
 
 
+def _tensors_of(head: heads.Head, member: int) -> dict[str, Tensor]:
+    if isinstance(head, Tensor):
+        return {f"head.{member}": head}
+    parts = {"head": head.linear} | head.scaling._asdict() | head.network._asdict()
+    return {f"{name}.{member}": tensor for name, tensor in parts.items()}
+
+
+def _head(tensors: dict[str, Tensor], member: int) -> heads.Head:
+    linear = tensors[f"head.{member}"]
+    if f"inner.{member}" not in tensors:
+        return linear
+    scaling = Scaling(*(tensors[f"{name}.{member}"] for name in Scaling._fields))
+    network = Network(*(tensors[f"{name}.{member}"] for name in Network._fields))
+    return heads.MixedHead(linear, scaling, network)
+
+
 def save_model(
     folder: Path,
     classes: Sequence[str],
@@ -147,7 +167,9 @@ def save_model(
         save_backbone(backbone, folder / "backbones" / str(i))
     if object_detector:
         save_detector(object_detector, folder / "detector")
-    tensors = {f"head.{i}": head for i, head in enumerate(fit.heads)}
+    tensors: dict[str, Tensor] = {}
+    for i, head in enumerate(fit.heads):
+        tensors |= _tensors_of(head, i)
     tensors |= fit.blends["ensemble"]._asdict()
     tensors["counts"] = fit.counts
     tensors["divisors"] = divisors(fit.counts)
@@ -157,7 +179,7 @@ def save_model(
     write_whole(folder / "heads.safetensors", save({k: v.contiguous() for k, v in tensors.items()}))
     number = encoders.distinct.index
     config = {
-        "format": _FORMAT,
+        "format": _FORMAT if fit.has_hidden_layers else _LINEAR_FORMAT,
         "notice": NOTICE,
         "classes": list(classes),
         "members": [member._asdict() for member in encoders.members],
@@ -175,7 +197,7 @@ def load_model(folder: str | Path, device: str = "cpu", answer: str = "balanced"
         raise InputError(f"{folder} has no skin.json. Give the --out folder of a finished training")
     try:
         config = json.loads(read_text(folder / "skin.json"))
-        if config["format"] != _FORMAT:
+        if config["format"] not in (_LINEAR_FORMAT, _FORMAT):
             raise ValueError(f"it has format {config['format']}; this thinwire reads {_FORMAT}")
         tensors, loaded = load_file(folder / "heads.safetensors"), {}
         for number in {*config["backbones"], config["detector"]} - {None}:

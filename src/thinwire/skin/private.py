@@ -94,7 +94,7 @@ def fit_head(
     return Fit(parts, {"ensemble": blend}, head.counts, nothing, 0.0, nothing, nothing)
 
 
-def logits_on_test(clinic: Clinic, final: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
+def logits_on_test(clinic: Clinic, final: Sequence[heads.Head]) -> tuple[Tensor, Tensor]:
     """The members' logits for a clinic's test images, and their classes."""
     rows = clinic.folds == TEST
     pairs = zip(clinic.encoded[1], final, strict=True)

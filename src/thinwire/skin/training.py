@@ -6,7 +6,7 @@ import json
 import math
 import os
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
@@ -30,6 +30,8 @@ from thinwire.federated.settings import Settings
 from thinwire.federated.summed import terms_of
 from thinwire.methods.table import load_method
 from thinwire.skin import object_detector, private, summed
+from thinwire.skin._central import MIN_IMAGES, with_hidden_layers
+from thinwire.skin._estimate import sentence_on_time
 from thinwire.skin.calibration import FEW_IMAGES
 from thinwire.skin.clinic import Clinic, census
 from thinwire.skin.encoders import frozen_encoders
@@ -72,6 +74,7 @@ def train(
     device: str = "cpu",
     progress: Progress = silent,
     classes: Sequence[str] = (),
+    say: Callable[[str], object] | None = None,
     **privacy: Any,
 ) -> dict[str, Any]:
     """Train, write model and report to `out`, and return the results; {} on ranks other than 0.
@@ -87,10 +90,11 @@ def train(
             frozen.
         detection: a detector with classes to train beside the ensemble, in one place. Its backbone
             trains too if those of `members` do.
-        seed: of the folds, of fine-tuning and of that detector.
+        seed: of the folds, of the hidden layers, of fine-tuning and of that detector.
         device: where backbones compute.
         progress: see `Progress`.
         classes: with epsilon, the model's classes. Images of other classes are left out.
+        say: takes an estimate of the time, before the long work begins.
         **privacy: secure, epsilon and delta, as in `federated.Settings`.
     """
     if unknown := sorted(set(privacy) - {"secure", "epsilon", "delta"}):
@@ -145,6 +149,11 @@ def train(
     make_folder(out)
     rules = min(images.rules, rules_of_run(out))
     site = Clinic(cases, classes, encoders, progress=progress)
+    tries_hidden_layers = not (parts or fine_tuning or protected.epsilon)
+    if say and not loop.rank():
+        further = {"fine-tuning": fine_tuning, "--detector": detection, "the clinics": parts}
+        untimed = [name for name, wanted in further.items() if wanted]
+        say(sentence_on_time(site, hidden_layers=tries_hidden_layers, untimed=untimed))
     if protected.epsilon:
         results = _within_budget(out, site, parts, protected, [*images.warnings(), *notes])
         return _with_names_checked(results, out, images)
@@ -167,12 +176,22 @@ def train(
         frozen=len(encoders.members) if tuned else 0,
         shrink_means=Rules(rules).shrinks_class_means or not fine_tuning,
     )
+    if tries_hidden_layers:
+        fit = with_hidden_layers(fit, site, seed)
+    if fit.has_hidden_layers:
+        notes.append("Cross-validation has chosen heads with a hidden layer.")
+    elif parts and fit.counts.sum() >= MIN_IMAGES:
+        notes.append(
+            "Clinics fit linear heads, and so does the central training beside them. "
+            "--clinic none also tries heads with a hidden layer, which may be more accurate."
+        )
     about = {
         "data": images.root.name,
         "seed": seed,
         "census": counts,
         "account": usage.account(images, "classification", [case.record for case in cases]),
         "notes": notes,
+        "hidden_layers": fit.has_hidden_layers,
         "fine_tuning": fine_tuning and asdict(fine_tuning),
     }
     if tuned:
