@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import itertools
 import multiprocessing
+import time
 import warnings
 from pathlib import Path
 
@@ -395,6 +396,32 @@ def test_a_trainer_goes_by_speed(method, tmp_path, monkeypatch):
         assert sorted(fast + slow) == sorted(due)
         assert len(fast) > len(slow)
         assert trainer.lr_scheduler.last_epoch == STEPS
+        assert all_gathered(weights(trainer.model)) == [weights(trainer.model)] * 2
+
+
+@pytest.mark.parametrize(("method", "slow"), [("ashl", 1), ("adsp", 0)])
+def test_a_trainer_takes_batches_on_demand_and_resumes(method, slow, tmp_path, monkeypatch):
+    """One rank stands still in its second step, until the other has taken all that it can."""
+    monkeypatch.setattr("thinwire.loop.dealing._on_demand.statistics.median_low", lambda _: 99.0)
+    monkeypatch.setitem(globals(), "SAVED_AT", 8)
+    far, limit = tmp_path / "far", time.monotonic() + 120
+
+    def stall(net, *_):
+        steps = len(net.seen) / BATCH / PASSES
+        if steps == 11:
+            far.touch()
+        while tw.rank() == slow and steps > 1 and not far.exists():
+            assert time.monotonic() < limit, "the other rank waits for this one"
+            time.sleep(0.01)
+
+    settings = {"threshold": 1e-30} if method == "ashl" else {}
+    for resume in (False, True):
+        trainer = trainer_for(method, tmp_path, settings, logging_steps=1, max_steps=2 * STEPS)
+        trainer.model.register_forward_hook(stall)
+        trainer.train(resume and f"{trainer.args.output_dir}/checkpoint-{SAVED_AT}")
+        due = (2 * X[:, 0].tolist())[resume * SAVED_AT * PASSES * 2 * BATCH :]
+        assert sorted(itertools.chain(*all_gathered(trainer.model.seen))) == sorted(due)
+        assert trainer.lr_scheduler.last_epoch == 2 * STEPS
         assert all_gathered(weights(trainer.model)) == [weights(trainer.model)] * 2
 
 

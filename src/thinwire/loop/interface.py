@@ -18,9 +18,12 @@ from thinwire.loop.data._loaders import order_generators, tell_epoch
 from thinwire.loop.data._reader import Reader, batch_indices
 from thinwire.loop.data._schedule import Schedule, schedule_watchers, tell_schedule
 from thinwire.loop.ddp import HookSettings, open_hook
-from thinwire.loop.dealing._dealer import Dealer, deal
-from thinwire.loop.dealing._epoch import tell_of_equal_steps
+from thinwire.loop.dealing._by_rounds import ByRounds
+from thinwire.loop.dealing._dealer import Dealer
 from thinwire.loop.dealing._loaders import DealtLoaders
+from thinwire.loop.dealing._on_demand import OnDemand
+from thinwire.loop.dealing._peers import Peers
+from thinwire.loop.dealing._training import tell_of_equal_steps
 from thinwire.loop.hooks._base import AbstractHook, Part, close_hooks, hook_of, open_hooks
 from thinwire.loop.hooks._checkpoint_files import (
     complete_file,
@@ -55,6 +58,7 @@ __all__ = [
     "NO_OPTIMIZER",
     "REMEDIES",
     "AbstractHook",
+    "ByRounds",
     "Control",
     "Dealer",
     "DealtLoaders",
@@ -64,9 +68,11 @@ __all__ = [
     "Journal",
     "Loop",
     "LoopHook",
+    "OnDemand",
     "OptimizerPatch",
     "Pacer",
     "Part",
+    "Peers",
     "Reader",
     "Schedule",
     "ShardedLoader",
@@ -89,7 +95,6 @@ __all__ = [
     "complete_file",
     "complete_folder",
     "ddp_in",
-    "deal",
     "end_loops",
     "end_with_one_model",
     "equalize_by_group",

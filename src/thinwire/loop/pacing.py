@@ -103,14 +103,19 @@ class Pacer:
     Args:
         loops: of one model, one for each optimizer.
         steps: of the whole training, if known.
+        compares_rates: whether learning rates that differ after a round are an error.
 
     Attributes:
         in_round: whether a round has begun and not ended.
+        objection: why this rank wants no further round, which it tells with its speed.
+        objected: whether all ranks have learnt of an objection.
     """
 
-    def __init__(self, loops: Sequence[Loop], steps: float = math.inf):
+    def __init__(self, loops: Sequence[Loop], steps: float = math.inf, compares_rates: bool = True):
         self.loops = loops
-        self.in_round = False
+        self.in_round = self.objected = False
+        self.objection = ""
+        self._compares_rates = compares_rates
         self._steps = steps
         self._began = 0.0
         self._first = loops[0]
@@ -126,17 +131,8 @@ class Pacer:
         self._first.stops.append(self._in_round.close)
         self._before: dict[int, tuple[int, int]] = {}
 
-    def begin_round(
-        self, speeds: Sequence[float] = (), until: int | None = None
-    ) -> tuple[int, Sequence[int]]:
-        """The next round's length in steps of the plan, and each rank's number of steps in it.
-
-        Args:
-            speeds: of the ranks, if the caller measures them itself.
-            until: the step at which an asynchronous method's round must end at the latest.
-        """
-        self._planned = speeds or self._planned
-        self._steps = self._steps if until is None else until
+    def begin_round(self) -> tuple[int, Sequence[int]]:
+        """The next round's length in global steps, and each rank's number of steps in it."""
         for loop in self.loops:
             loop.follow_changes()
         first = self._first
@@ -166,9 +162,7 @@ class Pacer:
             Each rank's expected number of steps in the next round.
         """
         first, self._planned = self._first, self._speeds or self._equal
-        done = first.steps + length
-        length = length if first.method.paced else self._free_length(done)
-        return self._divide(done, length, self._planned)
+        return self._divide(first.steps + length, length, self._planned)
 
     def _divide(self, done: int, length: int, speeds: Sequence[float]) -> Sequence[int]:
         if isinstance(method := self._first.method, DealsSteps):
@@ -185,21 +179,30 @@ class Pacer:
         """The length of a round, for a method that has no rounds of its own."""
         return int(min(max(done, _FIRST_ROUND), _LONGEST_ROUND, self._steps - done))
 
-    def tries(self, done: int) -> Iterator[None]:
-        """Yield until the caller has taken a step, after which `done` of the plan's are done."""
-        first = self._first
+    @contextlib.contextmanager
+    def stepping(self, done: int) -> Iterator[None]:
+        """Within, the caller takes a step, after which `done` of the plan's are done."""
         for loop in self.loops:
             loop.stride = done - loop.steps
-        for _ in range(_TRIES):
-            began, before, loaded = self._busy(), first.worker.steps, self._loading.steady
-            self._before = {id(x): (x.worker.steps, x.decisions.skipped) for x in self.loops}
-            yield
+        began, loaded = self._busy(), self._loading.steady
+        yield
+        if self.in_round:
             self._loaded_for += self._loading.steady - loaded
+            self._seconds.append(self._busy() - began)
+
+    def tries(self, done: int) -> Iterator[None]:
+        """Yield until the caller has taken such a step."""
+        first = self._first
+        for _ in range(_TRIES):
+            before = first.worker.steps
+            self._before = {id(x): (x.worker.steps, x.decisions.skipped) for x in self.loops}
+            with self.stepping(done):
+                yield
             if len({loop.worker.steps for loop in self.loops}) > 1:
                 raise InputError("steps by speed need all optimizers to step, or to skip, together")
             if first.worker.steps != before:
-                self._seconds.append(self._busy() - began)
                 return
+            del self._seconds[-1:]
         raise InputError("each pass of the inner loop of tw.rounds() needs an optimizer.step()")
 
     def schedule_steps(self, loop: Loop) -> int:
@@ -233,7 +236,8 @@ class Pacer:
         if self.between_stretches and self._speeds:
             return
         rates = [group.get("lr") for loop in self.loops for group in settings_of(loop.optimizer)]
-        own, self._seconds, self._loaded_for = [self._step_time(), rates], [], 0.0
+        own = [self._step_time(), rates if self._compares_rates else [], bool(self.objection)]
+        self._seconds, self._loaded_for = [], 0.0
         if self._steady or isinstance(first.method, DealsSteps):
             # Read them later: they would take a trip over the link, maybe behind a fragment.
             self._posted = first.control.gather(f"pace after {first.steps}")
@@ -242,14 +246,15 @@ class Pacer:
             self._learn(first.control.share(own, "pace"))
 
     def _learn(self, told: Sequence[Any]) -> None:
-        """Take in every rank's step time and learning rates."""
-        if not all(same_setting(rates, told[0][1]) for _, rates in told):
+        """Take in every rank's step time, learning rates and objection."""
+        if not all(same_setting(rates, told[0][1]) for _, rates, _ in told):
             raise InputError(
                 f"after step {self._first.steps} the ranks' learning rates differ, since they take "
                 "different numbers of steps: step a torch scheduler after every optimizer.step(), "
                 "or compute the rate from the step that tw.rounds() gives"
             )
-        speeds = [1 / max(each, 1e-9) for each, _ in told]
+        self.objected |= any(objects for _, _, objects in told)
+        speeds = [1 / max(each, 1e-9) for each, _, _ in told]
         if self._speeds and self._first.method.paced:
             self._steady = all(map(_is_noise, self._speeds, speeds))
             speeds = list(map(_steadied, self._speeds, speeds))

@@ -22,6 +22,7 @@ from thinwire.worker import Worker
 
 _WINDOW = 5  # cycles in a profile, cycles that make a drift, and loss means that make a plateau
 _DRIFT = 0.25
+_JUMP = 2.0  # a script's worker whose steps are off by this factor twice is profiled anew at once
 _PLATEAU = 0.98
 _LOW = 0.15
 _LATEST = 0.75  # of a script's training, after which the fine stage begins at any loss
@@ -42,7 +43,8 @@ class ASHL(Served):
     upload and download are taken to be equally fast, the loss is the workers' training loss, and
     one learning-rate schedule spans both stages. In a script, the staleness bound gives way where
     holding a rank back could block a barrier. Cycles there grow at most by doubling, and a worker
-    is profiled again if its profile turns out to be that of a warm-up.
+    is profiled again if its profile turns out to be that of a warm-up. In the adaptive variant,
+    a fine cycle there ends after twice its planned time, and two such cycles cause a new plan.
 
     Args:
         coarse: local steps of the slowest worker in the coarse stage, at least 1.
@@ -122,9 +124,10 @@ class ASHL(Served):
         changes = Changes(w, self.down, released=self.variant == "released", lr_scale=self.lr_scale)
         steps, density = 1.0, self.density
         transfer = select = 0.0
+        longest = math.inf
 
         def due(cycle: Cycle) -> bool:
-            return cycle.steps >= steps
+            return cycle.steps >= steps or cycle.seconds >= longest
 
         for cycle in cycles(w, changes.step, due, max(self.coarse, self.fine)):
             change_P = changes.change()
@@ -141,6 +144,7 @@ class ASHL(Served):
             )
             transfer = trip / (down + up)
             steps, density = reply.numbers["steps"], reply.numbers["density"]
+            longest = reply.numbers.get("longest", math.inf)
             changes.take(reply)
 
 
@@ -281,6 +285,9 @@ class _Rule(ChangesRule):
             member.profile = member.assigned = None
             return True
         member.recent.append(now)
+        if member.profile is not None and self._has_jumped(member, member.profile.step):
+            member.profile, member.drifted = member.profile._replace(step=now.step), 0
+            return True
         if member.profile is not None and member.assigned is not None:
             off = abs(now.cycle(*member.assigned) / member.profile.cycle(*member.assigned) - 1)
             member.drifted = member.drifted + 1 if self._adaptive and off > _DRIFT else 0
@@ -289,6 +296,15 @@ class _Rule(ChangesRule):
         member.profile = Profile(*map(statistics.median, zip(*member.recent, strict=True)))
         member.drifted = 0
         return True
+
+    @property
+    def _follows_jumps(self) -> bool:
+        """The bound would hold the others back while five cycles show a straggler, or its end."""
+        return self.is_fine and self._adaptive and self.may_warm_up
+
+    def _has_jumped(self, member: _Member, planned: float) -> bool:
+        ratios = [each.step / planned for each in member.recent][-2:]
+        return self._follows_jumps and (min(ratios) > _JUMP or max(ratios) < 1 / _JUMP)
 
     def _was_warming_up(self, member: _Member, now: Profile) -> bool:
         """Whether one of a worker's first planned cycles has much faster steps than its profile."""
@@ -327,8 +343,11 @@ class _Rule(ChangesRule):
         return assigned.ratio / self._entry if assigned.ratio < 1 else 1.0
 
     def _reply(self, worker: int) -> Message:
-        assigned = self._members[worker].assigned
+        profile, assigned = self._members[worker].profile, self._members[worker].assigned
         density = self._density(assigned)
         held = self.center.now() - self._held.pop(worker)
         steps = assigned.steps if assigned else 1
-        return self.reply(worker, density, steps=steps, density=density, held=held)
+        numbers = {"steps": steps, "density": density, "held": held}
+        if profile and assigned and self._follows_jumps:
+            numbers["longest"] = _JUMP * profile.cycle(*assigned)
+        return self.reply(worker, density, **numbers)

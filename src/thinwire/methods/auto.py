@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import ClassVar, Literal
 
 from thinwire.compress.differences import prepare_any_rounds
-from thinwire.errors import InputError
-from thinwire.methods.base import Method, Traits
+from thinwire.errors import InputError, check_choices
+from thinwire.methods.base import Method, Traits, repr_without_defaults
 from thinwire.methods.rounds import ELASTIC, average_models, local_rounds
 from thinwire.worker import Worker
 
@@ -26,15 +26,22 @@ class Auto(Method):
     Args:
         steps: optimizer steps of each rank in the whole training. 0: as the trainer, `tw.rounds`
             or the scheduler says, or else unknown.
+        pace: "auto" gives faster ranks more steps where that ends the training sooner and the loop
+            allows it. "equal" never does.
     """
 
     steps: int = 0
+    pace: Literal["auto", "equal"] = "auto"
 
     traits: ClassVar[Traits] = ELASTIC
 
     def __post_init__(self) -> None:
         if self.steps < 0:
             raise InputError(f"steps = {self.steps}: the training's length, or 0 for unknown")
+        check_choices(self)
+
+    def __repr__(self) -> str:
+        return repr_without_defaults(self, "pace")
 
     @property
     def period(self) -> int:

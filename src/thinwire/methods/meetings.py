@@ -17,7 +17,8 @@ class Place(NamedTuple):
 
     Args:
         step: that the rank is completing.
-        stride: global steps that one of its local steps counts for, on average.
+        stride: global steps that one of its local steps counts for, on average. 0 says that it
+            takes its steps on demand, and tells the server before it waits for other ranks.
         until: the last step for which that stride holds.
         length: the steps of the whole training; 0 if unknown.
     """
@@ -51,7 +52,7 @@ class Meetings:
         """A rank goes on, and commits again after so many local steps."""
         if (place := self._places.get(rank)) is not None:
             # A rank's share of a round is rounded, so allow for one more step of each kind.
-            latest = place.step + math.ceil((steps + 1) * place.stride) + 1
+            latest = place.step + math.ceil((steps + 1) * place.stride) + 1 if place.stride else 0
             self._next_commit[rank] = latest if latest <= place.until else math.inf
 
     def away(self, rank: int) -> None:

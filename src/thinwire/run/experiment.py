@@ -193,7 +193,7 @@ def resolve_auto(job: Job, task: Task) -> Job:
         name,
         steps,
         allowed,
-        by_speed=job.train.split == "equal",
+        by_speed=job.train.split == "equal" and job.method.pace != "equal",
         fine_tune=moves_little(name, lr, steps, size),
         rate=relative_rate(name, lr, size),
     )

@@ -148,14 +148,17 @@ class _RankEvents(TrainerCallback):
         if hook.comm.size > 1 and not hook.comm.rank:
             _warn_of_broadcast(trainer)
             _warn_of_double_division(trainer)
-        hook.expect(state.max_steps, pacing_hint(loader), _eval_save_periods(args, state, loader))
+        periods = _eval_save_periods(args, state, loader)
+        hook.expect(state.max_steps, pacing_hint(loader), periods)
         auto = bool(hook.loops) and hook.loops[0].chooser is not None
         if auto or not hook.method.traits.lockstep:  # or local steps would wait for token counts
             hook.undo.callback(substitute(AVERAGE_TOKENS, False, on=args))
         may_deal = (auto or hook.method.follows_speed) and not pacing_hint(loader)
         self._steps = TrainerSteps(trainer, hook, may_deal)
         if isinstance(hook, LoopHook) and (hook.method.paced or may_deal):
-            self._paced = PacedTrainer(trainer, hook, loader)
+            self._paced = PacedTrainer(
+                trainer, hook, loader, periods + self._steps.gather_periods()
+            )
         elif hook.method.follows_speed and not hook.comm.rank:
             tell_of_equal_steps(hook.method, f"the Trainer would have to {pacing_hint(loader)}")
         if args.eval_on_start:

@@ -6,13 +6,13 @@ dealt out by speed: a rank takes an optimizer step for each one that it gets, wh
 several. Every sample is still trained on once an epoch.
 
 The Trainer's loader would load one batch a step on every rank. So it rests, and a loader with the
-same settings loads what this rank is dealt. Its workers must know that ahead, so where there are
-workers each round is dealt out one round early.
+same settings loads what this rank is dealt.
 """
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -22,7 +22,7 @@ from thinwire._base.patching import substitute
 from thinwire._base.torch_internals import STEP_SCHEDULED
 from thinwire.errors import InputError
 from thinwire.integrations.transformers._internals import steps_per_epoch, wrap, wrap_step
-from thinwire.loop.interface import Dealer, LoopHook, Pacer, deal
+from thinwire.loop.interface import ByRounds, Dealer, LoopHook, OnDemand, Pacer, Peers
 
 
 def pacing_hint(loader: Any) -> str:
@@ -61,11 +61,14 @@ class _RecordingSampler:
 class PacedTrainer:
     """Takes a Trainer's optimizer steps, once the method goes by speed, until the hook is closed.
 
+    Args:
+        periods: the steps between the Trainer's own meetings of all ranks, for each kind.
+
     Raises:
         InputError: data of which a rank can't read the others' batches.
     """
 
-    def __init__(self, trainer: Any, hook: LoopHook, loader: Any):
+    def __init__(self, trainer: Any, hook: LoopHook, loader: Any, periods: Sequence[int]):
         if hint := pacing_hint(loader):
             change = worded(code=hint, flags=f"leave :pace=speed out of --method, or {hint}")
             raise InputError(f"steps by speed assign the batches by index: {change}")
@@ -73,15 +76,19 @@ class PacedTrainer:
         self._trainer, self._loader, self._loop = trainer, loader, hook.loops[0]
         self._pacer = Pacer(hook.loops)
         self._sampler = _RecordingSampler(shard.batch_sampler)
-        self._assignment: list[int] = []
-        self._upcoming: list[int] = []  # the expected assignment of the next round
+        self._periods = periods
         self._fetched: list[Any] = []
         self._epoch: Any = None
-        self._position = self._rounds = 0
+        self._position = self._stretch_end = 0
         self._passes = trainer.args.gradient_accumulation_steps
         self._dealer = Dealer(loader.base_dataloader, hook.comm.rank, hook.comm.size)
-        self._new_epoch = True
-        self._deals_early = any(self._loop.control.share(loader.num_workers, "loader's workers"))
+        self._steps: OnDemand | ByRounds
+        if hook.method.num_servers:
+            self._steps = OnDemand(hook.loops)
+            self._peers = Peers(hook.loops, meets=False)
+        else:
+            early = any(self._loop.control.share(loader.num_workers, "loader's workers"))
+            self._steps = ByRounds(self._pacer, early)
         hook.undo.callback(self._dealer.close)
         self._loss = self._norm = torch.zeros((), device=trainer.args.device)
         self._get_batches = trainer.get_batch_samples
@@ -110,9 +117,7 @@ class PacedTrainer:
 
     def leave(self) -> None:
         """The training ends, maybe inside a round."""
-        if self._assignment:
-            self._assignment = []
-            self._pacer.leave_round()
+        self._steps.leave()
 
     def _fetch(self, _: Any, epoch: Any, num_batches: int, device: torch.device) -> Any:
         if epoch is not self._epoch:
@@ -145,20 +150,18 @@ class PacedTrainer:
             synchronize_rng_states(loader.rng_types, loader.synchronized_generator)
         iter(self._sampler)
         self._dealer.end_epoch()
-        self._new_epoch = True
+        self._stretch_end = 0
 
     def _train(self, backward: Any, model: Any, *_: Any, **__: Any) -> torch.Tensor:
         """In the Trainer's last pass of a step, train on this rank's share of all batches."""
-        trainer, comm = self._trainer, self._loop.comm
+        trainer = self._trainer
         if not trainer.accelerator.sync_gradients:
             return torch.zeros_like(self._loss)
         done = trainer.state.global_step + 1
-        if self._new_epoch or not self._assignment:
-            self._assignment = self._assignment or self._deal_round()
-            self._request_batches()
-        ranks, self._assignment = self._assignment[: comm.size], self._assignment[comm.size :]
+        if done > self._stretch_end:
+            self._begin_stretch()
         trained = []
-        for column in (column for column, rank in enumerate(ranks) if rank == comm.rank):
+        for column in self._steps.columns():
             batches: list[Any] = []
             for _try in self._pacer.tries(done):
                 batches = batches or list(self._dealer.take(self._position, self._passes, column))
@@ -166,26 +169,24 @@ class PacedTrainer:
             trained += batches
         self._count_inputs(trained)
         self._loop.runner.steps = done
-        if not self._assignment:
-            self._pacer.end_round()
+        if self._loop.journal is not None:
+            self._loop.journal.steps = done
+        self._steps.end_row()
         return self._loss
 
-    def _deal_round(self) -> list[int]:
-        """Begin a round, and return the rank for each of its batches."""
-        length, counts = self._pacer.begin_round()
-        self._rounds += 1
-        early = self._deals_early and self._rounds > 1  # the first round measures the speeds
-        self._upcoming = deal(self._pacer.plan_next_round(length)) if early else []
-        return deal(counts)
-
-    def _request_batches(self) -> None:
-        """Have all batches loaded that this rank is known to get in this epoch."""
-        state, comm = self._trainer.state, self._loop.comm
-        ranks = [*self._assignment, *self._upcoming]
-        self._new_epoch = False
-        self._dealer.order = self._sampler.indices
-        left = (state.max_steps - state.global_step) * comm.size
-        self._dealer.request(self._position, self._passes, ranks[:left])
+    def _begin_stretch(self) -> None:
+        """Deal the steps up to the epoch's end. On demand, the ranks also end together wherever
+        the Trainer makes them meet."""
+        state, dealer, passes = self._trainer.state, self._dealer, self._passes
+        done = state.global_step
+        lengths = [state.max_steps - done, -((self._position - dealer.num_rows) // passes)]
+        if isinstance(self._steps, OnDemand):
+            lengths += [period - done % period for period in self._periods]
+        length = max(1, min(lengths))
+        self._stretch_end = done + length
+        dealer.order = self._sampler.indices
+        load = partial(dealer.request, self._position, passes)
+        self._steps.begin(length, load, dealer.read_ahead(passes))
 
     def _count_inputs(self, batches: list[Any]) -> None:
         """Show the Trainer the tokens that this rank has trained on, as those of its last pass."""

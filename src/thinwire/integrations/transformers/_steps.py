@@ -119,7 +119,7 @@ class TrainerSteps:
 
     def begin_log(self, meeting: bool) -> None:
         """Until `end_log`, have the Trainer log this rank's own loss if a round is under way,
-        as one always is under `streaming`, and the ranks aren't meeting to evaluate or save.
+        as one always is under `streaming` or on demand, and the ranks aren't meeting anyway.
 
         A callback of the script's might stop the training for that loss, on one rank only. With
         such a callback the ranks' losses are gathered as ever.
@@ -128,15 +128,26 @@ class TrainerSteps:
         if hook.closed or hook.comm.size == 1:
             return
         self.end_log()
-        streams = isinstance(hook.method, StreamingDiLoCo)
+        on_demand = self._may_deal and hook.method.num_servers
+        streams = on_demand or isinstance(hook.method, StreamingDiLoCo)
         apart = not meeting and (streams or between_rounds(hook.method, trainer.state.global_step))
-        handlers = (type(callback).on_log for callback in trainer.callback_handler.callbacks)
-        if apart and all(handler.__module__.startswith(_ONLY_LOGGING) for handler in handlers):
+        if apart and self._only_logs():
             self._logging.callback(patch("transformers.trainer.nested_gather", lambda _, x, *a: x))
             # Operations are counted on, and added up at the next log that gathers.
             self._logging.callback(wrap(trainer, "store_flos", lambda _: None))
         else:
             self._logging.callback(patch("transformers.trainer.nested_gather", self._gather_both))
+
+    def _only_logs(self) -> bool:
+        handlers = (type(callback).on_log for callback in self._trainer.callback_handler.callbacks)
+        return all(handler.__module__.startswith(_ONLY_LOGGING) for handler in handlers)
+
+    def gather_periods(self) -> list[int]:
+        """The steps between the gathers that the Trainer still makes, of tokens and of losses."""
+        args, every = self._trainer.args, self._trainer.state.logging_steps
+        if args.include_num_input_tokens_seen not in ("no", False, None):
+            return [1]
+        return [int(every)] if args.logging_strategy == "steps" and not self._only_logs() else []
 
     def _gather_both(self, plain: Any, loss: Any, *args: Any, **kwargs: Any) -> Any:
         """Gather the count of operations with the loss. The log and a checkpoint of this step

@@ -56,7 +56,7 @@ class Chooser:
         self.pending = self._comm.size > 1
         self.pacing_hint = worded(
             code="write the loop with tw.rounds()",
-            flags="an unedited script gets them if it trains with Transformers' Trainer",
+            flags="they need Transformers' Trainer, or a DDP loop over a plain DataLoader",
         )
         self.speeds: Sequence[float] = ()
         self.shown_every: Sequence[int] = ()
@@ -153,7 +153,7 @@ class Chooser:
                 self._stepped = set()
                 self._drift.after_step()
                 self._clock.tick(self._busy(), waited(self._loops))
-            if not self._first.method.paced:
+            if not self._first.in_rounds:
                 self.after_round()
             return
         if not (self.pending and whole):
@@ -317,7 +317,7 @@ class Chooser:
         advice = self._advise(situation, spare_bytes)
         text = advice.announcement
         paced = self._advise(replace(situation, by_speed=True), spare_bytes).best
-        if (gain := advice.best.step_time / paced.step_time) > 1.15:
+        if (gain := advice.best.step_time / paced.step_time) > 1.15 and self._is_hindered:
             text += f" Steps by speed would be {gain:.1f} times as fast: {self.pacing_hint}."
         if situation.steps is None and (advice.best.every > 1 or advice.faster):
             setting = worded(code="steps=N", flags="--method auto:steps=N")
@@ -332,6 +332,10 @@ class Chooser:
         self._drift.restart(steps)
         self._say(text)
         self._first.cautions.begin(self._first.model)
+
+    @property
+    def _is_hindered(self) -> bool:
+        return bool(self.pacing_hint) and self._auto.pace != "equal"
 
     def _advise(self, situation: Situation, spare_bytes: float) -> Advice:
         has_model = all(loop.worker.models for loop in self._loops)
@@ -402,7 +406,7 @@ class Chooser:
             latency=latency,
             exchange=exchange,
             pass_time=byte_time * 4 * numel,
-            by_speed=not any(hints),
+            by_speed=self._auto.pace != "equal" and not any(hints),
             hosts=comm.hosts,
             inside=inside,
             varying=not comm.simulated,

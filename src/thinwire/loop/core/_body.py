@@ -53,7 +53,7 @@ class LoopBody:
     Attributes:
         state: where the program is paused; IN_METHOD while it isn't.
         place: where the script is, for a server that must not block the script's barriers.
-        in_step: whether all ranks of an asynchronous method are known to pass this step number.
+        in_step: whether all ranks of a method by speed are known to pass this step number.
         journal: the loop's journal, if it has one.
         served: the copies of the model that the servers in this process train.
         timed: whether anybody reads where the program's time goes.

@@ -164,6 +164,7 @@ class Loop:
         servers: the byte meters of the parameter servers that run in this process.
         stride: global steps that the next local step counts for. With steps by speed,
             `tw.rounds()` sets it, and it is None between two rounds.
+        lead: how many more steps this rank's script has been dealt than the slowest rank's.
         passes: training forward passes so far, where they are watched.
         length: steps of the whole training; 0 if unknown.
         samples: the size of this rank's data set, if the script has given it.
@@ -200,13 +201,13 @@ class Loop:
         self.journal: Journal | None = None
         self.servers: list[Meter] = []
         self.stride = None if method.paced else 1
-        self.length = self.passes = 0
+        self.length = self.passes = self.lead = 0
         self.samples: int | None = None
         self.inside_ddp = False
 
         self.before_step: list[Callable[[], None]] = []
         self.after_step: list[Callable[[], None]] = []
-        self.before_finish: Callable[[], None] = lambda: None
+        self.before_finish: list[Callable[[], None]] = []
         self.before_last_exchange: Callable[[bool], None] | None = None
         self.after_last_step: Callable[[Loop], None] = lambda loop: None
         self.stops: list[Callable[[], object]] = []
@@ -253,6 +254,11 @@ class Loop:
     def steps(self) -> int:
         """Steps done."""
         return self.runner.steps
+
+    @property
+    def in_rounds(self) -> bool:
+        """Whether steps come in rounds by speed. An unedited script takes equal ones in between."""
+        return self.method.paced and not self.body.in_step
 
     # The beginning.
 
@@ -371,7 +377,8 @@ class Loop:
 
     def switch(self, method: Method, rules: GradientRules) -> None:
         """Continue by another synchronous method that works at the step. All ranks call."""
-        self.method, self._rules, self.stride = method, rules, None if method.paced else 1
+        self.method, self._rules = method, rules
+        self.stride = None if self.in_rounds else 1
         self.cautions.follow(method, guessed=self.chooser is not None and not self.length)
         self.body.after_exchange = self._in_lockstep if method.traits.lockstep else []
         self.decisions.follow(method)
@@ -544,7 +551,7 @@ class Loop:
             if self.journal is not None and not self.comm.simulated:
                 self.journal.see_loss(self._loss)
             self._loss = None
-        if self.join is not None and not self.method.paced:
+        if self.join is not None and not self.in_rounds:
             self.join.begin(self.steps + 1)
         self._advance_step(request)
 
@@ -677,7 +684,7 @@ class Loop:
 
     def unfreeze(self) -> None:
         """Take in parameters that have become trainable. All ranks call, at the same step."""
-        if not can_unfreeze(self.method, between_rounds=self.stride is None):
+        if not can_unfreeze(self.method, between_rounds=self.stride is None or self.body.in_step):
             refuse_unfreezing(self.method, self._how_to_begin_again())
         if self.comm.size > 1 and (created := self._changes.created()):
             equalize(self.control, created)  # each rank has drawn their values by itself
@@ -710,7 +717,8 @@ class Loop:
         try:
             if self.runner.error is not None:
                 raise self.runner.error
-            self.before_finish()
+            for call in self.before_finish:
+                call()
             self._run_to_end()
             self.cautions.length(self.steps)
             self.after_last_step(self)
@@ -723,7 +731,7 @@ class Loop:
 
     def _run_to_end(self) -> None:
         own_steps = self.steps
-        if self.method.paced and self.stride is not None:
+        if self.in_rounds and self.stride is not None:
             raise InputError(
                 "the training ended inside a round: break out of tw.rounds() only between two "
                 "rounds"

@@ -102,7 +102,7 @@ class StepAgreement:
         self._flat = flat
         self._optimizer = optimizer
         self._skip = rules.non_finite == "skip"
-        self._synchronized = False
+        self._synchronized = self._counts_skipped = False
         self._scales: list[float | None] | None = None
         self._gather: AbstractGather = OwnGather()
         self.follow(method)
@@ -116,7 +116,8 @@ class StepAgreement:
     def follow(self, method: Method) -> None:
         """Decide as this method needs from now on. All ranks call, between two steps."""
         several, before = self._comm.size > 1, self._synchronized
-        self._synchronized = method.traits.synchronous and not method.paced and several
+        repeats = method.paced and not self._counts_skipped
+        self._synchronized = method.traits.synchronous and not repeats and several
         self._local = self._synchronized and _steps_locally(method)
         self._sums_scaled = method.exact and method.traits.kind == "overlapped"
         self._lockstep = method.traits.lockstep and several
@@ -124,6 +125,11 @@ class StepAgreement:
             self._gather = (
                 self._control.gather("facts of a step") if self._synchronized else OwnGather()
             )
+
+    def count_skipped_steps(self, method: Method) -> None:
+        """The script won't repeat a step that it skips, not even in a round by speed."""
+        self._counts_skipped = True
+        self.follow(method)
 
     @property
     def steps_for_sure(self) -> bool:

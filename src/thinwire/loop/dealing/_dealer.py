@@ -8,21 +8,9 @@ comes once.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from fractions import Fraction
 from typing import Any
 
 from thinwire.loop.dealing._queue import BatchQueue
-
-
-def deal(counts: Sequence[int]) -> list[int]:
-    """The rank for each step of a round, evenly spread. Every rank's last one is in the round's
-    last row, so that no rank waits in the exchange while another waits in a Trainer's log.
-
-    >>> deal([4, 2]), deal([2, 2])
-    ([0, 0, 1, 0, 0, 1], [0, 1, 0, 1])
-    """
-    due = [(Fraction(k + 1, n), rank) for rank, n in enumerate(counts) for k in range(n)]
-    return [rank for _, rank in sorted(due)]
 
 
 class Dealer:
@@ -39,16 +27,19 @@ class Dealer:
         self._rank = rank
         self._size = size
         self._persistent = loader.persistent_workers
+        self._prefetched = loader.num_workers * (loader.prefetch_factor or 0)
         self._queue = BatchQueue(loader)
         self._first_number = 0  # the queue needs numbers that rise through the epochs
 
-    def request(self, row: int, passes: int, ranks: Sequence[int]) -> None:
-        """Have this rank's batches loaded, of the steps from `row` on that go to these ranks."""
-        for slot, rank in enumerate(ranks):
-            if rank == self._rank:
-                ahead, column = divmod(slot, self._size)
-                for number, indices in self._cell(row + ahead * passes, passes, column).items():
-                    self._queue.request(number, indices)
+    def read_ahead(self, passes: int) -> int:
+        """The steps of so many batches that the loader's workers load ahead."""
+        return -(-self._prefetched // passes)
+
+    def request(self, row: int, passes: int, step: int) -> None:
+        """Have the batches loaded of one of the steps that are numbered from `row` on."""
+        ahead, column = divmod(step, self._size)
+        for number, indices in self._cell(row + ahead * passes, passes, column).items():
+            self._queue.request(number, indices)
 
     def take(self, row: int, passes: int, column: int) -> Iterator[Any]:
         """The batches of one step. Blocks until each is loaded."""
@@ -59,7 +50,8 @@ class Dealer:
     def take_own(self, rows: range) -> Iterator[Any]:
         """The batches that this rank would get under DDP, in place of all that were requested."""
         self.cancel()
-        self.request(rows.start, 1, [*range(self._size)] * len(rows))
+        for row in rows:
+            self.request(row, 1, self._rank)
         for row in rows:
             yield from self.take(row, 1, self._rank)
 

@@ -1,316 +1,271 @@
 """One pass of a script over its DataLoader, with the batches dealt by speed.
 
-      own batches      a round        a round      own batches
-    ├─────────────┼─────────────┼── … ──────────┼─────────────┤      ┼, ┤: the ranks meet
+      own batches              dealt steps             own batches
+    ├─────────────┼───────────────────────────────────────────────┤      ┼, ┤: the ranks meet
 
-The first steps are as under DDP. They show that the pass trains, how many batches make a step, and
-how fast each rank is. Rounds deal whole steps, so the script's accumulation stays in phase. What is
-left for an incomplete step stays with its rank. At the end all ranks are at the same global step,
-where the script can evaluate and save their mean.
+The first steps are as under DDP. They show that the pass trains, and how many batches make a step.
+Whole steps are dealt, so the script's accumulation stays in phase. What is left for an incomplete
+step stays with its rank. At the end all ranks are at the same global step, where the script can
+evaluate and save their mean.
 """
 
 from __future__ import annotations
 
 import copy
 import zlib
+from abc import ABC, abstractmethod
 from array import array
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import chain
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from torch.utils.data import BatchSampler
 
 from thinwire._base.observing import tell
-from thinwire.loop.auto._length import scheduled_steps
-from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._settings import same_setting
-from thinwire.loop.dealing._dealer import Dealer, deal
-from thinwire.loop.dealing._peers import Peers
+from thinwire.loop.dealing._dealer import Dealer
 from thinwire.loop.dealing._schedule import Schedule
-from thinwire.loop.pacing import Pacer
-from thinwire.methods import Method
+from thinwire.loop.dealing._training import WATCHED, Training
 from thinwire.tasks.fingerprint import data_difference, data_fingerprint
 
-_WATCHED = 3
-"""Steps after a loader's first one that are timed and watched before any batch is dealt."""
-
-_LEAD = 8
-"""Where nothing is dealt, a rank waits after so many steps for those that are as many behind."""
+COLLECTIVE = "the loop waits for all ranks in a collective of torch.distributed"
+IRREGULAR = "the steps take unequal numbers of batches, or read ahead"
+_OWN_RATES = "the ranks' learning rates differ, since the script sets them by its own count"
 
 
-def tell_of_equal_steps(method: Method, reason: str) -> None:
-    """Say that a method for uneven machines can't deal this script's batches."""
-    tell(
-        f"{type(method).__name__} can't give faster ranks more batches, because {reason}. All "
-        "ranks take equally many steps, so the slowest sets the pace"
-    )
-
-
-class Training:
-    """What lasts from one epoch to the next. Outside of rounds, it keeps the ranks near each other,
-    or a fast rank would save before a slow one has trained.
-
-    Attributes:
-        obstacle: why nothing has been dealt yet, as far as that is known.
-        refused: whether no further pass is dealt.
-        last: the last pass that was dealt, or the one that is.
-        busy: whether that pass is under way.
-        speeds: each rank's steps a second.
-        even: whether the ranks get equal shares again, after an obstacle that showed late.
-        left_early: whether some rank has left a pass that was dealt.
-        steps_an_epoch: under DDP; 0 if unknown.
-    """
-
-    def __init__(self, loops: list[Loop]):
-        self.loops = loops
-        self.peers = Peers(loops)
-        self.pacer = Pacer(loops)
-        self.obstacle = "the loop doesn't read a plain DataLoader with a DistributedSampler"
-        self.refused = self.busy = self.even = self.left_early = False
-        self.last: Epoch | None = None
-        self.speeds: Sequence[float] = ()
-        self.steps_an_epoch = 0.0
-        self._own_steps = 0
-        loops[0].after_step.append(self._after_step)
-        loops[0].before_finish = self._finish
-        loops[0].stops.append(lambda: self.last and self.last.dealer.close())
-        self.set_in_step(True)
-
-    @property
-    def skipped(self) -> int:
-        """Steps that this rank's GradScaler has skipped."""
-        return self.loops[0].decisions.skipped
-
-    @property
-    def attempts(self) -> int:
-        """Steps that this rank has taken or skipped."""
-        return self._own_steps + self.skipped
-
-    def set_in_step(self, in_step: bool) -> None:
-        """Say whether all ranks pass the same step numbers."""
-        for loop in self.loops:
-            loop.body.in_step = in_step
-
-    def stop_dealing(self, reason: str) -> None:
-        """An obstacle has shown after the ranks' own counts of steps have drifted apart."""
-        first = self.loops[0]
-        if not (self.even or first.comm.rank):
-            first.cautions.warn(
-                "has given faster ranks more batches, but by step "
-                f"{first.steps} {reason}. All ranks get equally many from now on. A synchronous "
-                "method, such as --method auto, suits this script better"
-            )
-        self.even = True
-
-    def _finish(self) -> None:
-        self._tell_of_leaving()
-        self.peers.leave()
-
-    def _tell_of_leaving(self) -> None:
-        # Not at once, because an error of the script also leaves the loop.
-        if self.left_early:
-            self.stop_dealing("a rank has left the loop early, so they may not end together")
-
-    def _after_step(self) -> None:
-        self._tell_of_leaving()
-        first = self.loops[0]
-        self._own_steps += 1
-        if self._own_steps == 1 + _WATCHED:
-            length = scheduled_steps(first, self.steps_an_epoch, probe=True)
-            for loop in self.loops:
-                loop.body.place = loop.body.place._replace(length=length)
-        if self._own_steps == 2 + _WATCHED and self.last is None and not first.comm.rank:
-            tell_of_equal_steps(first.method, self.obstacle)
-        if not self.busy and first.steps % _LEAD == 0:
-            self.peers.keep_near(_LEAD)
-
-
-class _Report(NamedTuple):
+class Report(NamedTuple):
     """What a rank tells the others at a meeting."""
 
     steps: int
     given: int
-    step_time: float
+    read_ahead: int
     rates: list[Any] | None
     obstacle: str
     data: dict[str, str]
 
 
-_Meeting: TypeAlias = Generator[Any, None, list[_Report]]
-
-
-class Epoch:
-    """The rest of a pass in which the script has just taken its first step.
+class AbstractEpochs(ABC):
+    """The passes of a training over one loader, each from where the script has taken a step.
 
     Args:
-        training: the training that has taken it.
+        training: the training that has just taken its first step with this loader.
         loader: a DataLoader with a DistributedSampler.
-        given: the batches that the pass has given.
-        collectives: how many collectives the script had entered before the pass.
+        passes: the batches that this step has taken.
 
     Attributes:
-        length: how many batches this rank gets in the pass; exact from the last round on.
+        length: how many batches this rank gets in the pass; exact from its last step on.
+        has_dealt: whether a pass has been dealt.
     """
 
-    def __init__(self, training: Training, loader: Any, given: int, collectives: int):
+    def __init__(self, training: Training, loader: Any, passes: int):
         self.loader = loader
         self.length = len(loader)
+        self.has_dealt = False
         self._training = training
         self._loop = training.loops[0]
         self._comm = comm = self._loop.comm
-        self._given = given
-        self._collectives = collectives
-        before = training.last if training.last and training.last.loader is loader else None
-        self._is_new = before is None
-        self._passes: int = before._passes if before else given
-        self._schedule: Schedule = before._schedule if before else Schedule(training.loops)
-        self.dealer: Dealer = before.dealer if before else Dealer(loader, comm.rank, comm.size)
-        training.steps_an_epoch = self.length / self._passes
+        self._passes = passes
+        self._given = self._collectives = 0
+        self._is_watched = False
+        self._schedule = Schedule(training.loops)
+        self.dealer = Dealer(loader, comm.rank, comm.size)
+        training.steps_an_epoch = self.length / passes
 
-    def batches(self, own: Generator[Any, None, None]) -> Iterator[Any]:
-        """Yield this rank's further batches. `own` has those that it would get under DDP."""
-        training, began = self._training, self._comm.now()
-        obstacle, step_time, data = "", 0.0, {}
-        if self._is_new:
-            if self.length <= (1 + _WATCHED) * self._passes:
-                training.obstacle = f"an epoch has no more than {1 + _WATCHED} steps"
-                return
+    def batches(self, own: Generator[Any, None, None], given: int, entered: int) -> Iterator[Any]:
+        """Yield this rank's further batches of a pass, or leave them to `own`.
+
+        Args:
+            own: those that it would get under DDP.
+            given: the batches that the pass has given.
+            entered: how many collectives the script had entered before the pass.
+        """
+        training, obstacle, data = self._training, "", {}
+        self._given, self._collectives = given, entered
+        if not self._is_watched:
             obstacle = yield from self._watch(own)
-            step_time = (self._comm.now() - began) / _WATCHED
+        if not (yield from self._wait_for_method(own, obstacle)):
+            return
+        if not self.has_dealt:
             self.dealer.order = order_of(self.loader)
+            self.length = self.dealer.num_rows = len(self.loader)
             data = data_fingerprint(self.loader.dataset)
         data["order"] = f"{zlib.crc32(array('q', chain.from_iterable(self.dealer.order))):08x}"
-        reports = yield from self._meet(step_time, obstacle, data)
-        if training.refused:
+        given = self._given
+        reports = yield from self._meet(obstacle, data)
+        if not self._may_deal(reports):
             return
         own.close()
         vars(self.loader)["_iterator"] = None  # its persistent workers would idle beside ours
-        if training.last is None and not self._comm.rank:
-            name = type(self._loop.method).__name__
+        if not (training.has_dealt or self._comm.rank):
+            name = "auto" if self._loop.chooser else type(self._loop.method).__name__
             tell(f"{name} assigns the loader's batches by speed; each still comes once an epoch")
-        training.last, training.busy = self, True
-        training.set_in_step(False)
+        self.has_dealt = training.has_dealt = training.busy = True
         try:
-            yield from self._rounds(max(report.given for report in reports))
+            row = max(report.given for report in reports)
+            yield from self._own(range(given, row))
+            yield from self._deal(row, (self.dealer.num_rows - row) // self._passes)
+            self.length = self._given
         except GeneratorExit:
             self._give_up()
             raise
         finally:
             training.busy = False
-            training.set_in_step(not training.refused)
             self.dealer.end_epoch()
+
+    def _wait_for_method(self, own: Iterator[Any], obstacle: str) -> Generator[Any, None, bool]:
+        """Yield own batches until the method can go by speed. Returns whether the ranks meet."""
+        yield from ()
+        return True
+
+    @abstractmethod
+    def _may_deal(self, reports: Sequence[Report]) -> bool:
+        """Act on the reports of the pass's first meeting."""
+
+    @abstractmethod
+    def _deal(self, row: int, count: int) -> Iterator[Any]:
+        """Yield this rank's part of `count` global steps from a row on, and of the rows after."""
+
+    @abstractmethod
+    def _give_up(self) -> None:
+        """Some rank has left the pass."""
 
     def _watch(self, own: Iterator[Any]) -> Generator[Any, None, str]:
         """Yield the batches of a few more steps. Returns what keeps them from being dealt."""
         training, first = self._training, self._training.attempts
-        regular = True
-        for count, batch in zip(range(1, _WATCHED * self._passes + 1), own, strict=False):
+        regular = self._is_watched = True
+        for count, batch in zip(range(1, WATCHED * self._passes + 1), own, strict=False):
             self._given += 1
             yield batch
             regular &= training.attempts == first + count // self._passes
-        if not self._schedule.learn(_WATCHED):
+        if not self._schedule.explains_rates():
             return "the script sets the learning rate by its own count of steps"
         if len({loop.steps + loop.decisions.skipped for loop in training.loops}) > 1:
             return "the optimizers don't step together"
-        return "" if regular else "the steps take unequal numbers of batches, or read ahead"
+        return "" if regular else IRREGULAR
 
-    def _rounds(self, row: int) -> Iterator[Any]:
-        training, dealer, passes = self._training, self.dealer, self._passes
-        yield from self._own(range(self._given, row))
-        while (left := (dealer.num_rows - row) // passes) and not training.refused:
-            first, began = self._loop.steps, self._comm.now()
-            speeds = [1.0] * self._comm.size if training.even else training.speeds
-            length, counts = training.pacer.begin_round(speeds, until=first + left)
-            ranks = deal(counts)
-            slots = [slot for slot, rank in enumerate(ranks) if rank == self._comm.rank]
-            self.length += (len(slots) - length) * passes
-            dealer.cancel()
-            dealer.request(row, passes, ranks)
-            for slot in slots:
-                ahead, column = divmod(slot, self._comm.size)
-                batches = dealer.take(row + ahead * passes, passes, column)
-                yield from self._step(batches, first + ahead + 1)
-            training.pacer.leave_round()
-            row += length * passes
-            yield from self._meet((self._comm.now() - began) / len(slots))
-        if training.refused:  # the script counts, so this rank must get as far as the one that left
-            yield from self._step(dealer.take_own(range(self._given, dealer.num_rows)))
-        elif row < dealer.num_rows:
-            yield from self._own(range(row, dealer.num_rows))
-            yield from self._meet()
-        self.length = self._given
+    def _late_obstacle(self) -> str:
+        if self._training.peers.collectives > self._collectives:
+            return COLLECTIVE
+        return _OWN_RATES if self._schedule.is_by_own_count else ""
 
     def _own(self, rows: range) -> Iterator[Any]:
         self._given += len(rows)
         return self.dealer.take_own(rows)
 
-    def _step(self, batches: Iterator[Any], done: int | None = None) -> Iterator[Any]:
-        """Yield batches after which `done` global steps are done; by default no further one."""
-        done = self._loop.steps if done is None else done
-        stride = done - self._loop.steps
-        for loop in self._training.loops:
-            loop.stride = stride
-        with self._schedule.counting(stride):
+    def _step(self, batches: Iterable[Any]) -> Iterator[Any]:
+        """Yield the batches of a step that doesn't move the schedule."""
+        with self._schedule.holding(lambda: self._training.updates):
             for batch in batches:
                 self._given += 1
                 yield batch
-        self._set_steps(done)  # also if the script has skipped the step
 
-    def _set_steps(self, steps: int) -> None:
-        for loop in self._training.loops:
-            loop.runner.steps = steps
-            loop.stride = 1
+    def _dealt_step(self, row: int, step: int, num_later: int) -> Iterator[Any]:
+        """Yield one of the steps that are numbered from a row on, at the rate of its own row.
+        At least `num_later` further ones are this rank's, and with 0 there is none."""
+        ahead, column = divmod(step, self._comm.size)
+        num_rows, passes = self.dealer.num_rows, self._passes
+        least = self._given + (1 + num_later) * passes + (num_rows - row) % passes
+        self.length = max(least, num_rows) if num_later else least
+        self._schedule.advance_to(ahead)
+        yield from self._step(self.dealer.take(row + ahead * passes, passes, column))
 
-    def _meet(
-        self, step_time: float = 0.0, obstacle: str = "", data: dict[str, str] | None = None
-    ) -> _Meeting:
+    def _repeat(self, number: int) -> Iterator[Any]:
+        row = number % (self.dealer.num_rows // self._passes) * self._passes
+        return self._step(self.dealer.take_own(range(row, row + self._passes)))
+
+    def _meet(self, obstacle: str, data: dict[str, str]) -> Generator[Any, None, list[Report]]:
         """Exchange reports with all ranks, and act on them. Blocks.
 
         A faster rank may wait in a collective that the script calls every so many steps. This rank
         then repeats batches until it gets there too, which takes fewer steps than all have taken.
         """
         training, peers, steps = self._training, self._training.peers, self._loop.steps
-        if peers.collectives > self._collectives:
-            obstacle = "the loop waits for all ranks in a collective of torch.distributed"
         # Scripts may leave out the scheduler's step where their GradScaler has skipped.
         rates = None if training.skipped else self._schedule.rates()
-        peers.arrive([steps, self._given, step_time, rates, obstacle, data or {}])
+        read_ahead, obstacle = (
+            self.dealer.read_ahead(self._passes),
+            self._late_obstacle() or obstacle,
+        )
+        peers.arrive(list(Report(steps, self._given, read_ahead, rates, obstacle, data)))
         repeated = 0
         while (values := peers.wait(patient=repeated > steps * self._comm.size)) is None:
-            row = repeated % (self.dealer.num_rows // self._passes) * self._passes
-            yield from self._step(self.dealer.take_own(range(row, row + self._passes)))
+            yield from self._repeat(repeated)
             repeated += 1
-        reports = [_Report(*value) for value in values]
+        reports = [Report(*value) for value in values]
         if not reports:
             self._give_up()
-            return reports
-        if obstacle := next(_obstacles(reports), ""):
-            if training.last is None:
-                training.obstacle, training.refused = obstacle, True
-                return reports
-            training.stop_dealing(obstacle)
-        if all(report.step_time for report in reports):
-            training.speeds = [1 / report.step_time for report in reports]
-        self._set_steps(max(report.steps for report in reports))
+        elif obstacle := next(_obstacles(reports), ""):
+            (training.stop_dealing if training.has_dealt else training.refuse)(obstacle)
         return reports
+
+
+class EpochsOnDemand(AbstractEpochs):
+    """Under an asynchronous method."""
+
+    def _may_deal(self, reports: Sequence[Report]) -> bool:
+        if not self._training.refused:
+            self._set_steps(max(report.steps for report in reports))
+        return not self._training.refused
+
+    def _deal(self, row: int, count: int) -> Iterator[Any]:
+        training, dealer = self._training, self.dealer
+        training.set_in_step(False)
+        if count:
+            yield from self._take_steps(row, count)
+        yield from self._own(range(row + count * self._passes, dealer.num_rows))
+        if reports := (yield from self._meet("", {})):
+            self._set_steps(max(report.steps for report in reports))
+            training.set_in_step(True)
+        else:  # the script counts, so this rank must get as far as the one that left
+            yield from self._step(dealer.take_own(range(self._given, dealer.num_rows)))
+
+    def _take_steps(self, row: int, count: int) -> Iterator[Any]:
+        steps, dealer, first = self._training.on_demand, self.dealer, self._loop.steps
+        assert steps is not None
+        dealer.cancel()
+        load = partial(dealer.request, row, self._passes)
+        steps.begin(count, load, dealer.read_ahead(self._passes))
+        for ahead in range(count):
+            for column in steps.columns():
+                # Only a rank's last step reaches the end, whose weights another rank may ask for.
+                done = first + (min(ahead + 1, count - 1) if steps.num_held else count)
+                for loop in self._training.loops:
+                    loop.stride = done - loop.steps
+                yield from self._dealt_step(row, ahead * self._comm.size + column, steps.num_held)
+                self._set_steps(done)  # also if the script has skipped the step
+                steps.even |= bool(self._late_obstacle())
+            steps.end_row()
+        steps.leave()
+        self._schedule.end(count)
+
+    def _repeat(self, number: int) -> Iterator[Any]:
+        for loop in self._training.loops:
+            loop.stride = 0
+        yield from super()._repeat(number)
+        self._set_steps(self._loop.steps)
+
+    def _set_steps(self, steps: int) -> None:
+        for loop in self._training.loops:
+            loop.runner.steps, loop.stride = steps, 1
 
     def _give_up(self) -> None:
         training = self._training
         training.refused = True
-        if not self._loop.closed:
-            training.pacer.leave_round()
+        if training.on_demand is not None and not self._loop.closed:
+            training.on_demand.leave()
             training.peers.leave()
             training.left_early = True
 
 
-def _obstacles(reports: Sequence[_Report]) -> Iterator[str]:
+def _obstacles(reports: Sequence[Report]) -> Iterator[str]:
     yield from (report.obstacle for report in reports if report.obstacle)
     for report in reports:
         if difference := data_difference(reports[0].data, report.data):
             yield f"the ranks' loaders differ ({difference})"
     rates = [report.rates for report in reports if report.rates is not None]
     if not all(same_setting(other, rates[0]) for other in rates):
-        yield "the ranks' learning rates differ, since the script sets them by its own count"
+        yield _OWN_RATES
 
 
 def order_of(loader: Any) -> list[list[int]]:

@@ -11,8 +11,10 @@ from torch.utils.data import BatchSampler, DistributedSampler
 from thinwire._base.patching import patch
 from thinwire.loop.core._running import running
 from thinwire.loop.data._loaders import is_plain
-from thinwire.loop.dealing._epoch import Epoch, Training, order_of
+from thinwire.loop.dealing._auto_epoch import EpochsByRounds
+from thinwire.loop.dealing._epoch import AbstractEpochs, EpochsOnDemand, order_of
 from thinwire.loop.dealing._source import why_loop_counts
+from thinwire.loop.dealing._training import WATCHED, Training
 from thinwire.loop.hooks._base import AbstractHook
 
 
@@ -26,6 +28,7 @@ class DealtLoaders:
     def __init__(self) -> None:
         self._trainings: dict[AbstractHook, Training] = {}
         self._training: Training | None = None
+        self._epochs: AbstractEpochs | None = None
         self.undo = contextlib.ExitStack()
         self.undo.callback(patch("torch.utils.data.DataLoader.__iter__", self._iter))
         self.undo.callback(patch("torch.utils.data.DataLoader.__len__", self._len))
@@ -36,11 +39,13 @@ class DealtLoaders:
         is_new = known is None or known.loops is not hook.loops
         if is_new and hook.loops and hook.comm.size > 1 and not hook.closed:
             self._training = self._trainings[hook] = Training(hook.loops)
+            self._epochs = None
             hook.undo.callback(self._trainings.pop, hook)
+            hook.undo.callback(lambda: self._epochs and self._epochs.dealer.close())
 
-    def _last_of(self, loader: Any) -> Epoch | None:
-        last = self._training and self._training.last
-        return last if last and last.loader is loader else None
+    def _last_of(self, loader: Any) -> AbstractEpochs | None:
+        last = self._epochs
+        return last if last and last.has_dealt and last.loader is loader else None
 
     def _len(self, plain: Callable[[Any], int], loader: Any) -> int:
         """Scripts divide their summed losses by it, and look for the last batch."""
@@ -69,11 +74,15 @@ class DealtLoaders:
             attempts, collectives = counts if training is before else (0, 0)
             if training is None or training.attempts == attempts:
                 continue
-            if obstacle := why_loop_counts() or _why_not(training, loader):
+            is_auto = training.on_demand is None
+            if obstacle := why_loop_counts(is_auto) or _why_not(training, loader, given):
                 for known in self._trainings.values():
-                    known.obstacle = obstacle
+                    known.set_obstacle(obstacle)
             elif not (training.refused or training.busy):
-                yield from Epoch(training, loader, given, collectives).batches(own)
+                if self._epochs is None or self._epochs.loader is not loader:
+                    kind = EpochsByRounds if is_auto else EpochsOnDemand
+                    self._epochs = kind(training, loader, given)
+                yield from self._epochs.batches(own, given, collectives)
             break
         yield from own
 
@@ -95,7 +104,7 @@ class _Pass:
         return self._length
 
 
-def _by_dealer(last: Epoch) -> Generator[Any, None, None]:
+def _by_dealer(last: AbstractEpochs) -> Generator[Any, None, None]:
     """A rank's own batches, by workers that can go on with dealt ones."""
     dealer = last.dealer
     dealer.end_epoch()
@@ -112,10 +121,12 @@ def _is_divided(loader: Any) -> bool:
     return type(batches.sampler).__iter__ is DistributedSampler.__iter__
 
 
-def _why_not(training: Training, loader: Any) -> str:
+def _why_not(training: Training, loader: Any, passes: int) -> str:
     comm, sampler = training.loops[0].comm, loader.batch_sampler.sampler
     if list(running) != training.loops:
         return "the script trains several models"
     if (sampler.rank, sampler.num_replicas) != (comm.rank, comm.size):
         return "the DistributedSampler doesn't divide the data among all ranks"
+    if len(loader) <= (1 + WATCHED) * passes and not training.has_dealt:
+        return f"an epoch has no more than {1 + WATCHED} steps"
     return ""

@@ -1,4 +1,4 @@
-"""Lets the ranks of an asynchronous method wait for each other, whatever their script does.
+"""Lets ranks that go by speed wait for each other, whatever their script does.
 
 A rank that is waited for may itself wait in a collective of the script, or have ended. So each rank
 announces these too, and a wait ends when it learns of one.
@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from thinwire._base.patches import COLLECTIVES
 from thinwire._base.patching import patch_everywhere
-from thinwire.loop.core._catching_up import spans_all_ranks
+from thinwire.loop.core._catching_up import before_waiting, spans_all_ranks
 from thinwire.loop.core._loop import Loop
 from thinwire.methods.serving import step_away
 from thinwire.runtime.control import packed, unpacked
@@ -29,11 +29,18 @@ class _Notice(NamedTuple):
 class Peers:
     """What this rank knows of the others' places in the script.
 
+    Args:
+        loops: of one model.
+        meets: whether the ranks will wait for each other here. If not, only a server is told.
+
     Attributes:
         collectives: how many collectives of all ranks this rank's script has entered.
+        on_collective: called before each.
     """
 
-    def __init__(self, loops: list[Loop]):
+    def __init__(self, loops: list[Loop], meets: bool = True):
+        self.on_collective: Callable[[], None] = lambda: None
+        self._meets = meets
         self.collectives = 0
         self._loops = loops
         self._comm = comm = loops[0].comm
@@ -42,7 +49,8 @@ class Peers:
         self._notices = {rank: _Notice() for rank in range(comm.size) if rank != comm.rank}
         self._values: list[deque[Any]] = [deque() for _ in range(comm.size)]
         undo = patch_everywhere("torch.distributed", COLLECTIVES.split(), self._on_collective)
-        loops[0].stops.append(undo)
+        before_waiting.append(self._step_away)
+        loops[0].stops += [undo, lambda: before_waiting.remove(self._step_away)]
 
     def keep_near(self, lead: int) -> None:
         """Wait until no rank that can go on is more than `lead` steps behind. Blocks."""
@@ -101,7 +109,7 @@ class Peers:
         self._step_away()
 
     def _step_away(self) -> None:
-        if self._away_at != self._loops[0].worker.steps:
+        if self._loops[0].method.num_servers and self._away_at != self._loops[0].worker.steps:
             self._away_at = self._loops[0].worker.steps
             for loop in self._loops:
                 step_away(loop.worker)
@@ -109,5 +117,8 @@ class Peers:
     def _on_collective(self, _: str, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if spans_all_ranks((*args, *kwargs.values()), self._comm.size):
             self.collectives += 1
-            self._announce()
+            self.on_collective()
+            if self._meets and self._loops[0].method.follows_speed and not self._has_left:
+                self._announce()
+            self._step_away()
         return plain(*args, **kwargs)

@@ -3,50 +3,79 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
 from thinwire._base.patching import substitute
 from thinwire.loop.core._loop import Loop
-from thinwire.loop.core._settings import settings_of
+from thinwire.loop.core._settings import same_setting, settings_of
 from thinwire.loop.pacing import schedulers_of
+
+_Calls = list[list[Callable[[], None]]]
+"""The script's calls of each scheduler in one step."""
 
 
 class Schedule:
-    """Watches the schedulers from now on, until `learn` is called."""
+    """Holds the script's calls of its schedulers back, and repeats them once for each global step.
+
+    Attributes:
+        is_by_own_count: whether the script has changed a rate in any other way, inside an epoch.
+    """
 
     def __init__(self, loops: list[Loop]):
+        self.is_by_own_count = False
         self._loops = loops
         self._first_rates = self.rates()
         self._began = [(scheduler, scheduler.last_epoch) for scheduler, _ in schedulers_of(loops)]
-        self._calls_a_step: list[tuple[Any, int]] = []
+        self._usual: _Calls | None = None
+        self._last: _Calls = []
+        self._steps = 0
 
     def rates(self) -> list[Any]:
         """The learning rates of all parameter groups."""
         return [group.get("lr") for loop in self._loops for group in settings_of(loop.optimizer)]
 
-    def learn(self, steps: int) -> bool:
-        """After so many steps: whether the schedulers explain how the rates have changed."""
-        moves = [(scheduler, scheduler.last_epoch - began) for scheduler, began in self._began]
-        self._calls_a_step = [(scheduler, max(1, int(move // steps))) for scheduler, move in moves]
-        return any(move >= 1 for _, move in moves) or self.rates() == self._first_rates
+    def explains_rates(self) -> bool:
+        """Whether the schedulers explain how the rates have changed since this was made."""
+        has_moved = any(scheduler.last_epoch >= began + 1 for scheduler, began in self._began)
+        return has_moved or self.rates() == self._first_rates
 
     @contextlib.contextmanager
-    def counting(self, stride: int) -> Iterator[None]:
-        """Within, the script takes a step that counts for `stride` steps of the schedule."""
-        calls: list[list[Any]] = [[] for _ in self._calls_a_step]
+    def holding(self, count_updates: Callable[[], int]) -> Iterator[None]:
+        """Within, the script takes one step. If it skips the update, it may skip the calls too."""
+        calls: _Calls = [[] for _ in self._began]
+        rates, updates = self.rates(), count_updates()
         with contextlib.ExitStack() as undo:
-            for (scheduler, _), own in zip(self._calls_a_step, calls, strict=True):
+            for (scheduler, _), own in zip(self._began, calls, strict=True):
                 note = partial(_note, own, scheduler.step)
                 undo.callback(
                     substitute("torch.optim.lr_scheduler.LRScheduler.step", note, on=scheduler)
                 )
             yield
-        for (_, usual), own in zip(self._calls_a_step, calls, strict=True):
-            # A fast rank passes what the script takes for an epoch's last batch, and steps twice.
-            for call in own[:usual] * stride:
-                call()
+        self.is_by_own_count |= not same_setting(rates, self.rates())
+        if count_updates() > updates or any(calls):
+            self._last = calls
+            self._usual = self._usual or calls
+
+    def advance_to(self, steps: int) -> None:
+        """Set the rates that follow so many of the dealt steps, once one has shown the calls."""
+        if self._usual is not None and steps > self._steps:
+            self.is_by_own_count |= [*map(len, self._last)] != [*map(len, self._usual)]
+            _repeat(self._last, steps - self._steps)
+            self._steps, self._usual = steps, self._last
+
+    def end(self, steps: int) -> None:
+        """The same after the last one, in which a script may also step a scheduler of epochs."""
+        _repeat(self._usual or [], steps - self._steps - 1)
+        _repeat(self._last, 1)
+        self._usual, self._last, self._steps = None, [], 0
+
+
+def _repeat(calls: _Calls, times: int) -> None:
+    for own in calls * times:
+        for call in own:
+            call()
 
 
 def _note(calls: list[Any], step: Any, *args: Any, **kwargs: Any) -> None:

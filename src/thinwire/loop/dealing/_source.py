@@ -13,11 +13,17 @@ import linecache
 import os
 from collections.abc import Iterator
 
+from thinwire.loop.dealing._counters import line_using_count
+
 _LIMITING = ("zip", "islice", "takewhile")
 
 
-def why_loop_counts() -> str:
-    """Why the loop that is asking for a batch may not run to its loader's end; "" if it will."""
+def why_loop_counts(is_strict: bool) -> str:
+    """Why the loop that is asking for a batch may not run to its loader's end; "" if it will.
+
+    Args:
+        is_strict: whether any use of the loop's count is a reason too, but to print or accumulate.
+    """
     frame = inspect.currentframe()
     # Progress bars and loggers pass the batches on as generators.
     while frame is not None and (
@@ -27,12 +33,13 @@ def why_loop_counts() -> str:
         frame = frame.f_back
     assert frame is not None
     file = frame.f_code.co_filename
-    reason = why_line_counts("".join(linecache.getlines(file, frame.f_globals)), frame.f_lineno)
+    source = "".join(linecache.getlines(file, frame.f_globals))
+    reason = why_line_counts(source, frame.f_lineno, is_strict)
     return reason and f"the loop at {os.path.basename(file)}:{frame.f_lineno} {reason}"
 
 
 @functools.lru_cache(maxsize=8)
-def why_line_counts(source: str, line: int) -> str:
+def why_line_counts(source: str, line: int, is_strict: bool = False) -> str:
     """See `why_loop_counts`.
 
     >>> why_line_counts("for x in loader: train(x)", 1)
@@ -57,6 +64,8 @@ def why_line_counts(source: str, line: int) -> str:
         return "can stop before the loader's end"
     if any(isinstance(loop, ast.While) for loop in around):
         return "is inside a `while`, which may count steps"
+    if is_strict and (used := line_using_count(inner, around[0], nodes[0])):
+        return f"goes by its own count of steps in line {used}"
     return ""
 
 

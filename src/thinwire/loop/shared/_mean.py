@@ -259,7 +259,8 @@ class AveragingService:
         self._requested, self._answer = moment, None
         try:
             self._send(["ask", self._comm.rank, *moment, self.collectives])
-            self._comm.until(lambda: self._answer is not None or self._task.done)
+            with self._comm.phase("wait"):
+                self._comm.until(lambda: self._answer is not None or self._task.done)
             if self._answer is None:
                 self._task.wait()
             assert self._answer is not None

@@ -57,7 +57,7 @@ def impose(spec: MethodSpec, on_start: Callable[[nn.Module], None]) -> None:
     # Loaded now, while the working folder is on the path.
     kind = load_method(spec.name)
     deals = issubclass(kind, Served) and choose_method(spec.name, spec.settings)[0].follows_speed
-    hooking = _Hooking(kind is Auto, DealtLoaders() if deals else None)
+    hooking = _Hooking(kind is Auto, DealtLoaders() if deals or kind is Auto else None)
 
     def started(model: nn.Module) -> None:
         hooking.hooked.update(model.modules())
@@ -133,7 +133,7 @@ class _Hooking:
 
     Args:
         auto: whether the method is `auto`, which leaves a model to DDP if it can't be hooked.
-        loaders: deals the batches, for a method that goes by speed.
+        loaders: deals the batches, for a method that may go by speed.
 
     Attributes:
         hooked: the modules that a method trains or has trained, with their wrappers.

@@ -1,0 +1,145 @@
+"""What the dealing of an unedited script keeps from one epoch to the next."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+
+from thinwire._base.advice import method_words
+from thinwire._base.observing import tell
+from thinwire.loop.auto._length import scheduled_steps
+from thinwire.loop.core._loop import Loop
+from thinwire.loop.dealing._by_rounds import ByRounds
+from thinwire.loop.dealing._on_demand import OnDemand
+from thinwire.loop.dealing._peers import Peers
+from thinwire.loop.pacing import Pacer
+from thinwire.methods import Method
+
+WATCHED = 3
+"""Steps after a loader's first one that are watched before any batch is dealt."""
+
+_LEAD = 8
+"""Where nothing is dealt, a rank waits after so many steps for those that are as many behind."""
+
+LEFT_EARLY = "a rank has left the loop early, so they may not end together"
+
+
+def tell_of_equal_steps(method: Method, reason: str) -> None:
+    """Say that a method for uneven machines can't deal this script's batches."""
+    tell(
+        f"{type(method).__name__} can't give faster ranks more batches, because {reason}. All "
+        "ranks take equally many steps, so the slowest sets the pace"
+    )
+
+
+class Training:
+    """A training by an asynchronous method or by `auto`. Where nothing is dealt, it keeps the ranks
+    near each other, or a fast rank would save before a slow one has trained.
+
+    Attributes:
+        on_demand: gives an asynchronous method's steps.
+        by_rounds: gives those of `auto`, once that has chosen steps by speed.
+        obstacle: why nothing is dealt, as far as that is known.
+        refused: whether no further pass is dealt.
+        has_dealt: whether one has been.
+        busy: whether one is being dealt.
+        left_early: whether some rank has left a pass that was dealt.
+        steps_an_epoch: under DDP; 0 if unknown.
+        taken: each loop's steps on this rank.
+        updates: those of the first loop that no GradScaler has skipped.
+        interrupt: called with the reason where the script can't go on with a round by speed.
+        before_step: called before each step of a loop.
+    """
+
+    def __init__(self, loops: list[Loop]):
+        first = loops[0]
+        self.loops = loops
+        self.refused = self.has_dealt = self.busy = self.left_early = False
+        self.steps_an_epoch = 0.0
+        self.taken: Counter[Loop] = Counter()
+        self.updates = 0
+        self.interrupt: Callable[[str], None] = lambda _: None
+        self.before_step: Callable[[Loop], None] = lambda _: None
+        self.peers = Peers(loops)
+        self.pacer = Pacer(loops, compares_rates=False)
+        self.on_demand = None if first.chooser else OnDemand(loops)
+        self.by_rounds: ByRounds | None = None
+        self._has_warned = False
+        self.set_obstacle("the loop doesn't read a plain DataLoader with a DistributedSampler")
+        for loop in loops:
+            loop.before_step.insert(0, lambda loop=loop: self.before_step(loop))
+            loop.after_step.append(partial(self._after_step, loop))
+            loop.decisions.count_skipped_steps(loop.method)
+        first.before_finish.append(self._finish)
+        self.set_in_step(True)
+
+    @property
+    def skipped(self) -> int:
+        """Steps that this rank's GradScaler has skipped."""
+        return self.loops[0].decisions.skipped
+
+    @property
+    def attempts(self) -> int:
+        """Steps that this rank has taken or skipped."""
+        return self.updates + self.skipped
+
+    def set_obstacle(self, reason: str) -> None:
+        """Say why nothing can be dealt. With "", `auto` may choose steps by speed."""
+        self.obstacle = reason
+        if (chooser := self.loops[0].chooser) is not None:
+            chooser.pacing_hint = reason and f"this script keeps equal steps, because {reason}"
+
+    def set_in_step(self, in_step: bool) -> None:
+        """Say whether all ranks pass the same step numbers."""
+        for loop in self.loops:
+            loop.body.in_step, loop.stride = in_step, 1
+
+    def stop_dealing(self, reason: str) -> None:
+        """An obstacle has shown after the ranks' own counts of steps have drifted apart."""
+        first = self.loops[0]
+        if not (self._has_warned or first.comm.rank):
+            first.cautions.warn(
+                f"has given faster ranks more batches, but by step {first.steps} {reason}. All "
+                f"ranks get equally many from now on. {method_words('auto', pace='equal')} suits "
+                "this script better"
+            )
+        self._has_warned = True
+        if self.on_demand is None:
+            self.refuse(reason)
+        else:
+            self.on_demand.even = True
+
+    def refuse(self, reason: str) -> None:
+        """Deal no further pass, and let no rank wait for this one to begin one."""
+        self.refused = True
+        self.set_obstacle(reason)
+        if self.on_demand is None:
+            self.peers.leave()
+
+    def _finish(self) -> None:
+        self.interrupt(LEFT_EARLY)
+        self._tell_of_leaving()
+        self.peers.leave()
+
+    def _tell_of_leaving(self) -> None:
+        # Not at once, because an error of the script also leaves the loop.
+        if self.left_early:
+            self.stop_dealing(LEFT_EARLY)
+
+    def _after_step(self, loop: Loop) -> None:
+        self.taken[loop] += 1
+        if loop is not self.loops[0]:
+            return
+        self.updates += not loop.decisions.own_overflow
+        if self.on_demand is None:
+            return
+        self._tell_of_leaving()
+        if self.updates == 1 + WATCHED:
+            length = scheduled_steps(loop, self.steps_an_epoch, probe=True)
+            for each in self.loops:
+                each.body.place = each.body.place._replace(length=length)
+        if self.updates == 2 + WATCHED and not (self.has_dealt or loop.comm.rank):
+            tell_of_equal_steps(loop.method, self.obstacle)
+        if not self.busy and loop.steps % _LEAD == 0:
+            self.peers.keep_near(_LEAD)
