@@ -67,7 +67,7 @@ class Nap:
         self._clock = pool.clock
         self._gaps = gaps
         self._arrivals = arrivals
-        self._num_joiners = 0
+        self._num_joiners = self._num_outdated = 0
         self._last_pass = math.inf
         self._until = math.inf
         self._status_at = math.inf
@@ -141,6 +141,7 @@ class Nap:
     def takes_pass(self) -> bool:
         """Whether the nap goes on, so that `run_pass` is to make the next backward pass."""
         has_news = self._arrivals or len(self._pool.peers) != self._num_joiners
+        has_news = has_news or self._pool.scheduler.num_outdated != self._num_outdated
         if has_news or (self.needs_steps and self._is_overdue()):
             self.end()
         return self.is_on
@@ -178,6 +179,7 @@ class Nap:
         self._last_pass = last_pass
         self._until = until
         self._num_joiners = len(self._pool.peers)
+        self._num_outdated = self._pool.scheduler.num_outdated
 
 
 def copy_of(loss: torch.Tensor | None) -> torch.Tensor | None:

@@ -210,6 +210,7 @@ class Scheduler:
 
     Attributes:
         counts: The number of steps in each state so far.
+        num_outdated: The rests that have ended early, because steps have become longer.
         is_slower: Whether shared steps have ever been slower than the first host's own.
         is_in_doubt: Whether the last ones seemed so, and the first host is being timed again.
     """
@@ -217,6 +218,7 @@ class Scheduler:
     def __init__(self, clock: Clock, is_fixed: bool, joiners: Mapping[str, Peer]):
         self.counts: Counter[StepState] = Counter()
         self.is_slower = False
+        self.num_outdated = 0
         self._num_evaluations = 0
         self._clock = clock
         self._is_fixed = is_fixed
@@ -496,11 +498,13 @@ class Scheduler:
         for agenda in [x for x in self._resting if is_outdated(x.rest)]:
             self._log(f"a rest ends early, since {reason}")
             agenda.rest = replace(agenda.rest, until=until)
+            self.num_outdated += 1
             agenda.num_rests = 0
             self._num_failed = 0
         if self._rest.state is StepState.SLOWER and is_outdated(self._rest):
             self._wake(reason)
             self.stay_alone(StepState.TIMED, _WARM_UP)
+            self.num_outdated += 1
 
     def _holds(self, rest: Rest) -> bool:
         if rest.until <= self._clock.passes:
