@@ -402,7 +402,7 @@ def test_a_trainer_goes_by_speed(method, tmp_path, monkeypatch):
 @pytest.mark.parametrize(("method", "slow"), [("ashl", 1), ("adsp", 0)])
 def test_a_trainer_takes_batches_on_demand_and_resumes(method, slow, tmp_path, monkeypatch):
     """One rank stands still in its second step, until the other has taken all that it can."""
-    monkeypatch.setattr("thinwire.loop.dealing._on_demand.statistics.median_low", lambda _: 99.0)
+    monkeypatch.setattr("thinwire.loop.dealing._on_demand.OnDemand._step_time", lambda _: 99.0)
     monkeypatch.setitem(globals(), "SAVED_AT", 8)
     far, limit = tmp_path / "far", time.monotonic() + 120
 

@@ -120,6 +120,27 @@ def test_a_rank_takes_over_the_batches_of_one_that_stalls(method, slow, tmp_path
 
 
 @on_hosts
+def test_an_epoch_begins_while_rank_0_has_yet_to_save_the_last_one(tmp_path):
+    with script("adsp", rows=40, fast=1) as s:
+        for batch in s.loader:
+            s.train(batch)
+        s.seen = []
+        stall(s, tmp_path / "far", 0, at=0, until=70)
+        if dist.get_rank() == 0:
+            torch.save(s.layer.state_dict(), tmp_path / "first.pt")
+        for batch in s.loader:
+            if s.seen or dist.get_rank() == 0:
+                s.train(batch)
+            else:  # one rank skips the epoch's first batch
+                s.seen += batch.tolist()
+            stall(s, tmp_path / "far", 0, at=-1, until=70)
+    assert sorted(itertools.chain(*gathered(s.seen))) == list(range(80))
+    assert torch.load(tmp_path / "first.pt")["weight"].all()
+    assert "own model" not in s.told
+    assert "from now on" not in s.told
+
+
+@on_hosts
 @pytest.mark.parametrize("num_hosts", [3])
 @pytest.mark.parametrize("seed", range(4))
 def test_under_random_stalls_each_sample_comes_once_at_ddps_rate(seed, num_hosts):

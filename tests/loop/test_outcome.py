@@ -1,6 +1,13 @@
 """The closing line's gain, against trainings whose times are known."""
 
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+
 from thinwire.loop.record._outcome import Counters, Host, aligned, closing_line, progress_line
+from thinwire.loop.record._progress import Progress
+from thinwire.wire.meter import Meter
 
 
 def rank(steps, step_time, elapsed, warm_up=0.0, batch=10, sent=0):
@@ -66,3 +73,18 @@ def test_a_silent_link_doesnt_credit_the_other_host_with_all_the_work():
     before, now = rank(10, 1, 10), rank(11, 1, 500)
     own, other = aligned([now, rank(10, 1, 10)], 0, [rank(5, 1, 5), before])
     assert "a does 50 %" in progress_line(11, 0, 0.0, [Host("a", [own]), Host("b", [other])])
+
+
+def test_planning_is_no_part_of_a_machines_time_alone_and_a_servers_bytes_count():
+    comm = mock.Mock(rank=0, size=1, hosts=None, meter=Meter(), now=lambda: seconds)
+    server = SimpleNamespace(sent=10**12)
+    progress, seconds = Progress(comm, mock.Mock(endpoints=tuple, servers=[server])), 0.0
+    for step in range(1, 4):
+        progress.count(10)
+        seconds += 0.5
+        with progress.aside(), progress.aside():
+            seconds += 2
+            comm.meter.phases.spent["wait"] += 10**9
+        progress.stepped(step)
+    assert progress._counters[0].rate_alone == pytest.approx(20)
+    assert progress._counters[0].sent >= server.sent

@@ -134,6 +134,22 @@ def test_no_rule_holds_everybody_while_workers_come_go_and_the_server_restarts(m
     assert rule.center.params.isfinite().all()
 
 
+def test_a_scripts_fine_stage_plans_anew_after_two_cycles_of_a_straggler():
+    rule = rule_of(ASHL(threshold=9.0, bound=1), 2)
+
+    def cycle(seconds):
+        commit(rule, 1, step=seconds, transfer=0.0, select=0.0)
+        return commit(rule, 0, transfer=0.0, select=0.0)[0].numbers
+
+    assert [cycle(1.0) for _ in range(12)][-1]["longest"] == 4
+    assert [cycle(x)["steps"] for x in (10.0, 1.0, 10.0, 10.0, 1.0, 1.0)] == [2, 2, 2, 20, 20, 2]
+    for _ in range(9):  # worker 1 evaluates, and worker 0 needn't wait that out afterwards
+        assert commit(rule, 0) or rule.release(0)
+    commit(rule, 1)
+    commit(rule, 1)
+    assert 0 in commit(rule, 0)
+
+
 def test_commits_of_a_wrong_form_are_refused():
     rule, index = rule_of(ASHL(), 1), torch.tensor([1], dtype=torch.int32)
     good = Message((torch.ones(1), index), dict.fromkeys(rule.numbers, 1.0))

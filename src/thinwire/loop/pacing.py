@@ -225,7 +225,8 @@ class Pacer:
     def end_round(self) -> None:
         """Leave a whole round, and learn the speeds measured in it. All ranks call. Blocks."""
         self.leave_round()
-        self._share_speeds()
+        with self._first.aside():
+            self._share_speeds()
         if self._first.chooser is not None:
             self._first.chooser.after_round()
 
@@ -277,7 +278,8 @@ class Pacer:
             worker, body = loop.worker, loop.body
             body.plan = replace(body.plan, speeds=tuple(speeds))
             generators = worker.rng.get_state(), worker.shared_rng.get_state()
-            loop.restart(loop.steps, vars(worker.state), *generators)
+            with self._first.aside():
+                loop.restart(loop.steps, vars(worker.state), *generators)
 
 
 def waited(loops: Sequence[Loop]) -> float:

@@ -238,6 +238,9 @@ class _Rule(ChangesRule):
         return self._release()
 
     def release(self, worker: int) -> Replies:
+        # Otherwise it would wait out the others' absence once they are back.
+        least = self.workers[worker] - self._method.bound - 1
+        self.workers.update({i: least for i, clock in self.workers.items() if clock < least})
         return {worker: self._reply(worker)}
 
     def remark(self) -> str:

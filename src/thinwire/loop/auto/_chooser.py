@@ -136,12 +136,15 @@ class Chooser:
         self._first.wait_for_device()
         self._surveyed, seconds = True, self._busy() - self._began
         # Twice the time: one quick step shouldn't rule exact training out.
-        if survey := self._survey(2 * seconds):
-            situation, spare_bytes = survey
-            best = self._advise(replace(situation, by_speed=False), spare_bytes).best
-            self._local_steps = best.every > 1
-            method = self._auto if self._local_steps else build_method(best.method, best.settings)
-            self._switch(method, keep_model=self._local_steps and spare_bytes > 8)
+        with self._first.aside():
+            if survey := self._survey(2 * seconds):
+                situation, spare_bytes = survey
+                best = self._advise(replace(situation, by_speed=False), spare_bytes).best
+                self._local_steps = best.every > 1
+                method = (
+                    self._auto if self._local_steps else build_method(best.method, best.settings)
+                )
+                self._switch(method, keep_model=self._local_steps and spare_bytes > 8)
         self._began = self._busy() - seconds
 
     def after_step(self, loop: Loop) -> None:
@@ -168,8 +171,9 @@ class Chooser:
         # The median of the last five ignores up to four slow steps of warm-up.
         loading = (self._loaded_at[-1] - self._loaded_at[-6]) / 5
         self._stop_loading()
-        if survey := self._survey(statistics.median(self._times[-5:]) + loading):
-            self._choose(*survey)
+        with self._first.aside():
+            if survey := self._survey(statistics.median(self._times[-5:]) + loading):
+                self._choose(*survey)
 
     def leave(self) -> None:
         """See `Choosing`."""
@@ -197,7 +201,8 @@ class Chooser:
         if steps == following.review and following.worth_choosing(reports, steps):
             length, every = following.length or max(steps, ASSUMED_STEPS), self._first.method.period
             drifted = following.follow_drift(reports, every, length)
-            self._review(following, reports, drifted or reason)
+            with self._first.aside():
+                self._review(following, reports, drifted or reason)
             self._say_if_too_long(following, drifted)
         following.plan_review(self._first.method, steps)
         if own.step:

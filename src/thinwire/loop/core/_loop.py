@@ -393,6 +393,10 @@ class Loop:
         self._watch_forward()
         journal.count(self.model)
 
+    def aside(self) -> contextlib.AbstractContextManager[None]:
+        """Within, thinwire plans. The summary leaves that out of this machine's time alone."""
+        return contextlib.nullcontext() if self.journal is None else self.journal.aside()
+
     def log(self, values: Values) -> None:
         """Log numbers for the step that is under way, or else for the one just taken."""
         self.body.see(values)

@@ -12,7 +12,7 @@ steps, which also repeat batches until all scripts have counted equally far.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Iterator
 from functools import partial
 from typing import Any
 
@@ -23,7 +23,7 @@ from thinwire.loop.core._catching_up import catch_up
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._states import State
 from thinwire.loop.dealing._by_rounds import ByRounds
-from thinwire.loop.dealing._epoch import COLLECTIVE, IRREGULAR, AbstractEpochs, Report
+from thinwire.loop.dealing._epoch import COLLECTIVE, IRREGULAR, AbstractEpochs
 from thinwire.loop.dealing._training import LEFT_EARLY, Training, tell_of_equal_steps
 
 
@@ -59,7 +59,8 @@ class EpochsByRounds(AbstractEpochs):
             yield batch
         return False
 
-    def _may_deal(self, reports: Sequence[Report]) -> bool:
+    def _first_row(self, obstacle: str, data: dict[str, str]) -> Generator[Any, None, int]:
+        reports = yield from self._meet(obstacle, data)
         training = self._training
         if len({(report.steps, report.given) for report in reports}) > 1 and not training.refused:
             (training.stop_dealing if training.has_dealt else training.refuse)(IRREGULAR)
@@ -67,7 +68,7 @@ class EpochsByRounds(AbstractEpochs):
             tell_of_equal_steps(self._loop.method, training.obstacle)
         if training.by_rounds is None:
             training.by_rounds = ByRounds(training.pacer, any(x.read_ahead for x in reports))
-        return not training.refused
+        return self._given
 
     def _deal(self, row: int, count: int) -> Iterator[Any]:
         training, comm = self._training, self._comm
@@ -106,10 +107,10 @@ class EpochsByRounds(AbstractEpochs):
             for column in rounds.columns():
                 with pacer.stepping(done):
                     yield from self._one_step(self._num_dealt * comm.size + column)
-            for loop in training.loops:
-                loop.runner.steps = done
             rounds.end_row()
             self._num_dealt += 1
+        for loop in training.loops:
+            loop.runner.steps = first + self._num_dealt
         rounds.leave()
         training.set_in_step(True)
         for loop in training.loops:

@@ -6,7 +6,7 @@
 The first steps are as under DDP. They show that the pass trains, and how many batches make a step.
 Whole steps are dealt, so the script's accumulation stays in phase. What is left for an incomplete
 step stays with its rank. At the end all ranks are at the same global step, where the script can
-evaluate and save their mean.
+evaluate and save their mean. On demand, only a loader's first pass has the first meeting.
 """
 
 from __future__ import annotations
@@ -91,9 +91,8 @@ class AbstractEpochs(ABC):
             self.length = self.dealer.num_rows = len(self.loader)
             data = data_fingerprint(self.loader.dataset)
         data["order"] = f"{zlib.crc32(array('q', chain.from_iterable(self.dealer.order))):08x}"
-        given = self._given
-        reports = yield from self._meet(obstacle, data)
-        if not self._may_deal(reports):
+        row = yield from self._first_row(obstacle, data)
+        if training.refused:
             return
         own.close()
         vars(self.loader)["_iterator"] = None  # its persistent workers would idle beside ours
@@ -102,8 +101,7 @@ class AbstractEpochs(ABC):
             tell(f"{name} assigns the loader's batches by speed; each still comes once an epoch")
         self.has_dealt = training.has_dealt = training.busy = True
         try:
-            row = max(report.given for report in reports)
-            yield from self._own(range(given, row))
+            yield from self._own(range(self._given, row))
             yield from self._deal(row, (self.dealer.num_rows - row) // self._passes)
             self.length = self._given
         except GeneratorExit:
@@ -119,8 +117,8 @@ class AbstractEpochs(ABC):
         return True
 
     @abstractmethod
-    def _may_deal(self, reports: Sequence[Report]) -> bool:
-        """Act on the reports of the pass's first meeting."""
+    def _first_row(self, obstacle: str, data: dict[str, str]) -> Generator[Any, None, int]:
+        """The row from which all ranks deal, unless they refuse the training now. May block."""
 
     @abstractmethod
     def _deal(self, row: int, count: int) -> Iterator[Any]:
@@ -203,10 +201,17 @@ class AbstractEpochs(ABC):
 class EpochsOnDemand(AbstractEpochs):
     """Under an asynchronous method."""
 
-    def _may_deal(self, reports: Sequence[Report]) -> bool:
+    def _first_row(self, obstacle: str, data: dict[str, str]) -> Generator[Any, None, int]:
+        if self.has_dealt:
+            # The ranks compare this at the pass's end, so that none waits for another's first step.
+            row = self._given % self._passes or self._passes
+            self._to_compare = data | {"first step": str(max(row, self._given - self._passes))}
+            return row
+        self._to_compare = {}
+        reports = yield from self._meet(obstacle, data)
         if not self._training.refused:
             self._set_steps(max(report.steps for report in reports))
-        return not self._training.refused
+        return max((report.given for report in reports), default=0)
 
     def _deal(self, row: int, count: int) -> Iterator[Any]:
         training, dealer = self._training, self.dealer
@@ -214,7 +219,7 @@ class EpochsOnDemand(AbstractEpochs):
         if count:
             yield from self._take_steps(row, count)
         yield from self._own(range(row + count * self._passes, dealer.num_rows))
-        if reports := (yield from self._meet("", {})):
+        if reports := (yield from self._meet("", self._to_compare)):
             self._set_steps(max(report.steps for report in reports))
             training.set_in_step(True)
         else:  # the script counts, so this rank must get as far as the one that left
@@ -223,11 +228,14 @@ class EpochsOnDemand(AbstractEpochs):
     def _take_steps(self, row: int, count: int) -> Iterator[Any]:
         steps, dealer, first = self._training.on_demand, self.dealer, self._loop.steps
         assert steps is not None
+        has_first = self._given > row  # the script has skipped the step before it
         dealer.cancel()
         load = partial(dealer.request, row, self._passes)
         steps.begin(count, load, dealer.read_ahead(self._passes))
         for ahead in range(count):
             for column in steps.columns():
+                if has_first and not ahead:
+                    continue
                 # Only a rank's last step reaches the end, whose weights another rank may ask for.
                 done = first + (min(ahead + 1, count - 1) if steps.num_held else count)
                 for loop in self._training.loops:
@@ -237,6 +245,7 @@ class EpochsOnDemand(AbstractEpochs):
                 steps.even |= bool(self._late_obstacle())
             steps.end_row()
         steps.leave()
+        self._set_steps(first + count)
         self._schedule.end(count)
 
     def _repeat(self, number: int) -> Iterator[Any]:

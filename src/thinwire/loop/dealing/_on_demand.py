@@ -76,8 +76,8 @@ class Desk:
         own, given = stretch.last[rank], stretch.given
         left = own.num_rows * len(given) - sum(given)
         others = [r for r, last in enumerate(self._refused_in) if r != rank and last < own.stretch]
-        if not (left and others):
-            return bool(left)
+        if left <= 0 or not others:
+            return left > 0
         if any(request.even for request in stretch.last.values()):
             return given[rank] < own.num_rows
         timed = {r: x for r, x in stretch.last.items() if r in others and x.step_time}
@@ -91,7 +91,7 @@ class Desk:
         """Answer the other ranks until each has ended. Blocks."""
         num_asking = comm.size - 1
         while num_asking:
-            rank, _, packet, _ = comm.wait(ANY, "ask", math.inf)
+            rank, _, packet, _ = comm.wait(ANY, "ask", None if comm.simulated else math.inf)
             if request := unpacked(packet):
                 comm.post(rank, packed(self.answer(rank, Request(*request))), "step")
             else:
@@ -121,7 +121,7 @@ class OnDemand:
         self._is_refused = False
         self._held: deque[int] = deque()
         self._asked: deque[tuple[int, float]] = deque()  # the stretch and time of each open request
-        self._step_times: deque[float] = deque(maxlen=3)
+        self._step_times: deque[float] = deque(maxlen=16)
         self._trips: deque[float] = deque(maxlen=32)
 
     @property
@@ -168,15 +168,20 @@ class OnDemand:
             loop.stride = 1
             loop.body.place = Place(loop.steps, length=loop.body.place.length)
 
+    def _step_time(self) -> float:
+        """With the commits, but without a single stall, which mustn't cost the rank its stretch."""
+        times = list(self._step_times)
+        if len(times) < 2:
+            return 0.0
+        return max(statistics.fmean(sorted(times)[:-1]), min(times[-2:]))
+
     def _fill(self) -> None:
-        # A median, so that a single stall doesn't cost a rank the rest of the stretch.
-        is_timed = len(self._step_times) > 1
-        seconds = statistics.median_low(self._step_times) if is_timed else 0.0
-        in_flight = math.ceil(max(self._trips, default=0.0) / seconds) if seconds else 0
+        shortest = min(list(self._step_times)[-3:], default=0.0)
+        in_flight = math.ceil(max(self._trips, default=0.0) / shortest) if shortest else 0
         # Growing slowly keeps the ranks' steps mixed, and shrinking lets the ranks end together.
-        most = max(1, min(self._done + 1, (self._num_rows - self._row) // 2))
+        most = max(1, min(self._done + 1, (self._num_rows - self._row) // 4))
         known = min(max(1, self._read_ahead), most)
-        request = Request(self._stretch, self._num_rows, self._done, seconds, self.even)
+        request = Request(self._stretch, self._num_rows, self._done, self._step_time(), self.even)
         while not self._is_refused:
             if self.num_held + len(self._asked) < min(known + in_flight, most):
                 self._ask(request)

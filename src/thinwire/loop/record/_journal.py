@@ -196,6 +196,7 @@ class Reporting(Protocol):
     """Prints a training's progress on every host; see `_progress.py`."""
 
     def count(self, samples: float) -> None: ...
+    def aside(self) -> contextlib.AbstractContextManager[None]: ...
     def stepped(self, step: int) -> None: ...
     def note(self, text: str) -> None: ...
     def end(self, warnings: Sequence[str], is_handed_over: bool) -> str: ...
@@ -262,6 +263,10 @@ class Journal:
         self._sink.note(text)
         if self._progress is not None:
             self._progress.note(text)
+
+    def aside(self) -> contextlib.AbstractContextManager[None]:
+        """See `Loop.aside`."""
+        return contextlib.nullcontext() if self._progress is None else self._progress.aside()
 
     def stepped(self, step: int, stride: int = 1) -> None:
         """So many steps are done; the last one, with its samples, counts `stride` times."""

@@ -6,10 +6,11 @@ rank waits for these messages before the training has ended.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import math
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import msgspec
@@ -75,6 +76,7 @@ class Progress:
         self._start: tuple[float, float] | None = None
         self._first_step: tuple[int, float] | None = None
         self._sent_before = 0
+        self._planning = 0.0
         self._print_at, self._send_at = _FIRST_LINE, 0.0
         self._undo: Callable[[], None] = lambda: None
 
@@ -117,13 +119,22 @@ class Progress:
         return self._training.endpoints() or [self._comm]
 
     def _clock(self) -> tuple[float, float]:
-        """The time, and the seconds so far that went into waiting and exchanging."""
+        """The time, and the seconds so far that went into waiting, exchanging and planning."""
         phases = [comm.meter.phases.seconds() for comm in self._endpoints()]
         lost = sum(seconds.get(name, 0.0) for seconds in phases for name in _EXCHANGING)
-        return self._comm.now(), lost
+        return self._comm.now(), lost + self._planning
+
+    @contextlib.contextmanager
+    def aside(self) -> Iterator[None]:
+        """Within, this rank does nothing that it would also do alone."""
+        began, lost_before = self._clock()
+        yield
+        now, lost = self._clock()
+        self._planning += now - began - (lost - lost_before)
 
     def _sent(self) -> int:
-        return METER.sent + sum(comm.meter.sent for comm in self._endpoints())
+        meters = [METER, *self._training.servers, *(comm.meter for comm in self._endpoints())]
+        return sum(meter.sent for meter in meters)
 
     def count(self, samples: float) -> None:
         """A training forward pass of so many samples begins."""

@@ -226,7 +226,7 @@ class AveragingService:
         kept = list(older.items())[::-1][: _KEPT_BYTES // max(own.nbytes, 1)]
         self._published = dict([*kept[::-1], (moment, own)])
 
-    def begin_step(self, steps: int, period: int) -> None:
+    def begin_step(self, steps: int, period: float) -> None:
         """The weights after so many steps are about to change. No rank is two rounds behind."""
         if self._passed != steps:
             now = time.monotonic()

@@ -58,7 +58,7 @@ def keep_one_model(loops: Sequence[Loop]) -> None:
         undo.callback(sharings.remove, sharing)
         undo.callback(before_waiting.remove, sharing.before_collective)
         undo.callback(watch_files(sharing))
-        loops[0].before_finish = partial(sharing.before_end, failed=False)
+        loops[0].before_finish.append(partial(sharing.before_end, failed=False))
         last.after_last_step = partial(_end_alike, sharing=sharing)
 
 

@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from enum import Enum, auto
@@ -266,7 +267,9 @@ class Sharing:
             new_epoch, self._epoch_began = self._epoch_began, False
             if service.wanted(self._moment) or (new_epoch and not self.ranks_agree()):
                 self._publish()
-            service.begin_step(self.loop.steps, self.loop.method.period)
+            # On demand, a rank may still evaluate the last epoch while the others train this one.
+            on_demand = not self.loop.body.place.stride
+            service.begin_step(self.loop.steps, math.inf if on_demand else self.loop.method.period)
 
     def _after_step(self, loop: Loop) -> None:
         self._trains_in_train_mode, self._gradients = self._gradients is not None, None
