@@ -1,6 +1,7 @@
 """Weights and gradients on the simulated card: the CPU's packets, for few waits and kernels."""
 
 import contextlib
+import itertools
 import traceback
 
 import pytest
@@ -155,6 +156,37 @@ def cards_and_cpus_have_the_same_bits(card, room, dtype):
             assert bits_of(pair.reference.weights()) == bits_of(pair.weights.reference.weights())
         outcomes.append(bits_of([*pair.own, *pair.copies, *(x.grad for x in pair.own)]))
     assert outcomes[0] == outcomes[1] == outcomes[2]
+
+
+@case((4, "roomy"), (4, "full"), (32, "roomy"))
+def the_bits_are_the_same_whichever_allocation_fails(card, bits, room):
+    if room == "full":
+        crowd(card)
+    allocate = card._allocate
+    pair, plain = (Pair(card, [(30, 41), (7,)], first, "cpu") for first in (card.device, "cpu"))
+    count = 0
+
+    def scarce(size):
+        nonlocal count
+        if size > 256 and (count := count + 1) in failing:
+            raise torch.OutOfMemoryError
+        allocate(size)
+
+    pair.step(bits)
+    plain.step(bits)
+    card._allocate = scarce
+    try:
+        for number in itertools.count():
+            failing = [number] if number else range(1000)
+            count = 0
+            pair.step(bits, scale=2.0)
+            plain.step(bits, scale=2.0)
+            assert bits_of(pair.own + pair.copies) == bits_of(plain.own + plain.copies), number
+            if count < number:
+                break
+    finally:
+        card._allocate = allocate
+    assert number > 5
 
 
 @case(("card", "cpu"), ("cpu", "card"))

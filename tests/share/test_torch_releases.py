@@ -66,6 +66,17 @@ def test_the_other_way_still_serves(lab, tmp_path, name, alternates):
     assert ("take alternating batches" in result.output) == alternates
 
 
+@pytest.mark.skipif(internals.BEFORE_2_7, reason="this torch doesn't tell which hooks are set")
+def test_saving_on_the_cpu_is_no_checkpoint_but_hides_none():
+    def is_transformed(_):
+        with torch.autograd.graph.save_on_cpu():
+            return internals.is_transformed()
+
+    x = torch.zeros(1, requires_grad=True)
+    assert not is_transformed(x)
+    assert checkpoint(is_transformed, x, use_reentrant=False)
+
+
 def test_a_checkpoint_is_noticed_also_without_the_private_name():
     seen = []
 

@@ -735,7 +735,6 @@ train(Model(4000), after=after, rows=ROWS, window=lambda _: WINDOW, calls=40)
 @needs_card
 @pytest.mark.parametrize("rows", [1, 64], ids=["of weights", "of activations"])
 @pytest.mark.parametrize("window", [1, 4])
-@pytest.mark.survives("OutOfMemoryError")
 def test_a_card_that_python_fills_to_95_percent_ends_well(share, rows, window):
     script = FULL.replace("ROWS", str(rows)).replace("WINDOW", str(window))
     result = share(ON_CARD, script, delay=window == 1)

@@ -268,6 +268,8 @@ register(
 register(
     "Under `thinwire share`",
     Row("torch.nn.Module", "__call__", "to split a call's batch, or to hand the call over"),
+    Row("torch.nn.Module", "to cuda", "to free its own memory if a module doesn't fit the GPU"),
+    Row("torch.cuda", "empty_cache", "to end a waiting backward pass, which holds activations"),
     Row("torch.nn.Parameter", "grad _grad", "to wait for the gradients of alternating batches"),
     Row(
         "torch.nn.Parameter",

@@ -13,6 +13,7 @@ import math
 import operator
 import pkgutil
 import sys
+import traceback
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -214,12 +215,25 @@ _in_functorch = find("_C._are_functorch_transforms_active") or bool
 _saving_hooks = find("_C._autograd._top_saved_tensors_default_hooks") or _has_saving_hooks
 
 
+def saves_on_cpu() -> bool:
+    """Whether the caller runs under torch's `save_on_cpu`, with no checkpoint around that."""
+    hooks = _saving_hooks(False)
+    pack = hooks[0] if isinstance(hooks, tuple) else None
+    if not getattr(pack, "__qualname__", "").startswith("save_on_cpu."):
+        return False
+    # torch shows only the innermost hooks.
+    modules = (
+        frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(sys._getframe())
+    )
+    return "torch.utils.checkpoint" not in modules
+
+
 def is_transformed() -> bool:
     """Whether the caller runs under `torch.compile`, a tracer, `torch.func` or a checkpoint."""
     return bool(
         _frame_callback()
         or _in_functorch()
-        or _saving_hooks(False)
+        or (_saving_hooks(False) and not saves_on_cpu())
         or _is_tracing()
         or torch.compiler.is_compiling()
     )

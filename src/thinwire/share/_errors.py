@@ -30,6 +30,14 @@ class SmallJoinersError(UndividableError):
     """None of the present joiners has the memory for the work. One that comes later may."""
 
 
+class FullGpuError(UndividableError):
+    """The first host's GPU lacks the memory for something that dividing needs."""
+
+    def __init__(self, need: str):
+        advice = "A smaller batch, or a GPU with more memory as the first host, would help"
+        super().__init__(f"this GPU has no room for {need}", advice)
+
+
 def describe_obstacle(error: Exception, with_advice: bool = True) -> str:
     """Why an error leaves work to the first host."""
     if not isinstance(error, UndividableError):

@@ -16,6 +16,7 @@ from torch import nn
 from torch.compiler import is_dynamo_compiling
 
 from thinwire._base import log
+from thinwire._base.patching import this_thread
 from thinwire._base.torch_internals import next_node_number, node_number
 from thinwire.share._calls.graph import Edge, MarkedCall, walk
 from thinwire.share._calls.replay import Replays
@@ -26,7 +27,9 @@ from thinwire.share._gaps import Gaps
 from thinwire.share._nap import Nap, copy_of
 from thinwire.share._pool.pool import Pool
 from thinwire.share._pool.workload import Workload
+from thinwire.share._script.full_gpu import unless_full
 from thinwire.share._script.names import model_name
+from thinwire.share._script.placement import Placement
 from thinwire.share._script.reads import Reads
 from thinwire.share._script.state import State
 from thinwire.share._script.trees import tensors_of
@@ -91,6 +94,8 @@ class Router:
         self._unwatched: weakref.WeakSet[ModelWays] = weakref.WeakSet()
         self._recent: deque[_RecentCall] = deque(maxlen=64)
         self._evaluated: dict[int, int] = {}
+        self._emptied_at = 0
+        self._thread: tuple[int, int] | None = None
         self.is_observed: Callable[[], bool] = lambda: False
         self._nap = nap
         nap.models = self._models
@@ -118,6 +123,7 @@ class Router:
             self._gaps.close()
         if not module.training:
             self._note_evaluation(module)
+        is_new = id(module) not in self._models
         ways = self._ways_of(module)
         self._leave_last(ways)
         if ways is None:
@@ -137,11 +143,15 @@ class Router:
         way = ways.way_for(call)
         if way is None:
             return model(*args, **kwargs)
+        placement = Placement(module) if is_new else None
         first_node = next_node_number()
         forward = way.forward(call)
         nodes = range(first_node, next_node_number())
         marked.mark(forward.tensors, nodes, forward.record)
         self._recent.append(_RecentCall(nodes, marked.model, forward.on_inner_use))
+        if placement and (obstacle := placement.obstacle()):
+            self._models[id(module)] = None
+            self._pool.keep_alone(model_name(module), obstacle)
         return forward.output
 
     def on_other_call(
@@ -215,6 +225,7 @@ class Router:
         scaler, loss = self._nap.scaled or (None, roots[0] if roots else None)
         self._nap.scaled = None
         self._nap.end()
+        self._thread = this_thread()
         is_first = not pool.has_begun
         if roots:
             pool.begin(roots[0].device)
@@ -222,7 +233,8 @@ class Router:
         if pool.poll() and not self._models and pool.clock.passes > 2:
             pool.say_once(
                 f"the script trains on {pool.name} alone: it calls no nn.Module outside compiled "
-                "functions and checkpoints. Calling model(x), or compiling the model, would help"
+                "functions, checkpoints and its own saved_tensors_hooks. Calling model(x), with "
+                "any of those inside the model, would help"
             )
         if backward.calls:
             pool.scaler = scaler
@@ -343,6 +355,33 @@ class Router:
         if isinstance(outputs, torch.Tensor) and not torch.compiler.is_compiling():
             self._nap.scaled = scaler, outputs.detach()
         return plain(scaler, outputs)
+
+    # The script's other uses of the GPU.
+
+    def on_move(self, plain: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Wraps `Module.to` and `Module.cuda`, which can go on where they have failed."""
+        if is_dynamo_compiling() or not self._is_between_passes():
+            return plain(*args, **kwargs)
+
+        def with_more_room() -> Any:
+            with self._surroundings.pause():
+                self._tell_all(Event.GPU_FULL)
+            return plain(*args, **kwargs)
+
+        return unless_full(lambda: plain(*args, **kwargs), with_more_room)
+
+    def on_empty_cache(self, plain: Callable[[], None]) -> None:
+        """Wraps `empty_cache`. A script that calls it only now and then is about to need memory."""
+        if not is_dynamo_compiling() and self._is_between_passes():
+            passes = self._pool.clock.passes
+            if passes >= self._emptied_at + _EVALUATION_GAP:
+                with self._surroundings.pause():
+                    self._tell_all(Event.LEFT)
+            self._emptied_at = passes
+        plain()
+
+    def _is_between_passes(self) -> bool:
+        return self._thread == this_thread() and not self._surroundings.is_paused()
 
     def _tell_all(self, event: Event, optimizer: torch.optim.Optimizer | None = None) -> None:
         for ways in self._all_ways():

@@ -124,6 +124,8 @@ class ModelWays:
 
     def notice(self, event: Event, optimizer: torch.optim.Optimizer | None = None) -> None:
         """Tell all ways what the script does. May block."""
+        if event is Event.GPU_FULL:
+            self.replicas.leave_gpu()
         for way in self.all:
             way.notice(event, optimizer)
         if event is Event.ENDED:

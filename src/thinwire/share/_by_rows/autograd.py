@@ -40,12 +40,15 @@ from thinwire.share._errors import MalformedError, NotFiniteError, SurpriseError
 from thinwire.share._pool.pending import Pending, Reply
 from thinwire.share._pool.replicas import Replica
 from thinwire.share._pool.workload import Workload
+from thinwire.share._script.bulk import gradients_of, set_gradients
 from thinwire.share._script.devices import finished
 from thinwire.share._script.following import flat_statistics, merge_statistics
+from thinwire.share._script.full_gpu import unless_full
 from thinwire.share._script.gradients import spare_hooks
 from thinwire.share._script.marks import name_of
 from thinwire.share._script.state import State
 from thinwire.share._script.trees import dump, outline, tensors_of
+from thinwire.share._transport.buckets import moved
 from thinwire.share._transport.messages import Done, NormUse
 from thinwire.share._transport.peer import Request
 from thinwire.share._transport.stream import (
@@ -417,8 +420,14 @@ class DividedCall:
                 raise MalformedError("gradients of inputs that the call doesn't have")
             verify_tensors(request.tensors, [x.shape for x in present], present)
 
+        # Through the graph, the part's gradient would be a second whole one on the GPU.
+        is_plain = all(x.requires_grad and not gradient_hooks(x) for x in params)
+        may_add_later = self.tally.fills_grad and is_plain
         if (answer := self._collect(part, verify)) is None:
-            yield from enumerate(self._backward_here(part, seat))
+            if may_add_later and not (seat or sources or torch.is_grad_enabled()):
+                queue_callback(functools.partial(_accumulate_here, part.here, part.grad_outputs))
+            else:
+                yield from enumerate(self._backward_here(part, seat))
             return
         pending, done = answer
         request = pending.request
@@ -427,10 +436,10 @@ class DividedCall:
             self.tally.works[name] = part.work
             self.tally.works[self._workload.pool.name] -= part.work
         gradients = gradients_in(spans, request.packets, params, self._scale)
-        if self.tally.fills_grad and all(x.requires_grad and not gradient_hooks(x) for x in params):
-            queue_callback(lambda: accumulate(params, gradients))  # no second copy on the card
+        if may_add_later:
+            queue_callback(lambda: accumulate(params, gradients))
         else:
-            yield from gradients
+            yield from ((index, moved(x, params[index].device)) for index, x in gradients)
         for index, gradient in zip(done.present, request.tensors, strict=True):
             yield len(params) + index, gradient.to(sources[index])
 
@@ -450,6 +459,27 @@ class DividedCall:
                 "unlike on one PC, the first double backward has other random numbers than its call"
             )
         return self._parts[0].here.differentiable(self.division.whole, grad_outputs)
+
+
+def _accumulate_here(here: Takeover, grad_outputs: dict[int, torch.Tensor]) -> None:
+    """Add a failed joiner's part to `.grad`, if need be in no more memory than any pass takes."""
+    params = here.state.params
+
+    def with_earlier_in_main_memory() -> Gradients:
+        earlier = [None if x is None else x.cpu() for x in gradients_of(params)]
+        set_gradients(params, [None] * len(params))
+        try:
+            here.accumulate(grad_outputs)
+        except BaseException:
+            set_gradients(params, [None] * len(params))
+            add(earlier)
+            raise
+        return earlier
+
+    def add(gradients: Gradients) -> None:
+        accumulate(params, ((index, x) for index, x in enumerate(gradients) if x is not None))
+
+    add(unless_full(lambda: here.gradients(grad_outputs), with_earlier_in_main_memory))
 
 
 class _Receive(torch.autograd.Function):

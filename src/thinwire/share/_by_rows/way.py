@@ -16,6 +16,7 @@ from thinwire._base.torch_internals import FOR_SPLIT_BATCHES, next_node_number
 from thinwire.share import _time
 from thinwire.share._by_rows.autograd import Tally
 from thinwire.share._by_rows.record import Recording
+from thinwire.share._by_rows.room import GradientRoom
 from thinwire.share._by_rows.strategy import CallByRows, RowSplitter
 from thinwire.share._calls.graph import DOUBLE, INNER, INSPECTED, RETURN_IT, MarkedCall
 from thinwire.share._calls.task import autocast_type
@@ -84,6 +85,7 @@ class ByRows:
         self._on_alone = on_alone
         self._splitters: dict[Hashable, RowSplitter] = {}
         self._divided: weakref.WeakSet[_RowsRecord] = weakref.WeakSet()
+        self._room = GradientRoom()
 
     @property
     def workloads(self) -> list[Workload]:
@@ -115,6 +117,7 @@ class ByRows:
     @contextlib.contextmanager
     def backward(self, backward: BackwardPass, calls: Sequence[MarkedCall]) -> Iterator[None]:
         """Around a backward pass through some of the model's calls."""
+        self._room.before_backward(backward)
         reached = [
             (call, call.record, splitter)
             for call in calls
@@ -165,6 +168,7 @@ class ByRows:
     def _forward(self, call: Call, splitter: RowSplitter) -> Forward:
         pool = self._pool
         tally = Tally({pool.name: cost_of(call.inputs)})
+        self._replicas.expect(tally.works[pool.name], call.device)
         strategy = CallByRows(splitter, call.model, call.inputs, tally)
         start = pool.timeline.moment(call.device)
         first_node = next_node_number()
@@ -207,6 +211,7 @@ class ByRows:
                 raise obstacle
             if not strategy.splitter.has_enough_rows(state, call.inputs):
                 return None
+            self._room.require(state, call.inputs)
         except Exception as error:
             log_error("preparing a split", error)
             return workload.refuse(error)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 
+from thinwire._base.torch_internals import saves_on_cpu
 from thinwire.share._checking.probe import GradOutputs
 from thinwire.share._script.gradients import drop_guards
 from thinwire.share._script.random import Generators
@@ -26,6 +27,7 @@ class CallTask:
         seed: The seed of the call's random numbers.
         choices: See `seeded`.
         generators: For a whole call, the first host's before it. They take the seed's place.
+        saves_on_cpu: Whether the script keeps the call's activations in main memory.
     """
 
     inputs: Inputs
@@ -33,6 +35,7 @@ class CallTask:
     seed: int = 0
     choices: Any = None
     generators: Generators | None = None
+    saves_on_cpu: bool = field(default_factory=saves_on_cpu)
 
 
 def autocast_type(device: torch.device) -> torch.dtype | None:
@@ -51,7 +54,10 @@ def casting(device: torch.device, dtype: torch.dtype | None) -> Any:
 
 def forward(model: Callable[..., Any], task: CallTask, inputs: Inputs, device: torch.device) -> Any:
     """Call the model as the script has."""
-    with torch.enable_grad(), casting(device, task.autocast):
+    saving = contextlib.nullcontext()
+    if task.saves_on_cpu and device.type != "cpu":
+        saving = torch.autograd.graph.save_on_cpu(pin_memory=device.type == "cuda")
+    with torch.enable_grad(), casting(device, task.autocast), saving:
         output = model(*inputs[0], **inputs[1])
     drop_guards(tensors_of(output))
     return output

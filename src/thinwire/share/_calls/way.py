@@ -107,7 +107,10 @@ class Event(Enum):
     """What the script does beside a model's training calls and their backward passes."""
 
     LEFT = auto()
-    """The next call goes another way or to another model, or an evaluation begins."""
+    """The next call goes another way or to another model, or the script turns to other work."""
+
+    GPU_FULL = auto()
+    """The script has run out of memory while moving a module, and that is about to be repeated."""
 
     OTHER_CALL = auto()
     """The model is about to be called without training."""

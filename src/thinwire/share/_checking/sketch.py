@@ -20,6 +20,8 @@ import torch
 import torch.nn.functional as F
 
 from thinwire.share._errors import UndividableError
+from thinwire.share._script.devices import spare_memory
+from thinwire.share._script.full_gpu import on_device_or_cpu
 from thinwire.share._script.marks import Path, name_of
 
 WIDTH = 1021
@@ -43,6 +45,9 @@ _LINES = 4096
 
 _SMALL = 1 << 18
 """The values up to which a GPU spends more on a tensor's launches than on its sums."""
+
+_FOR_WAITING = 4 * 4 * _LINES * WIDTH
+"""The bytes of the most small tensors that wait, with the three copies that their sums take."""
 
 
 @dataclass(frozen=True)
@@ -159,6 +164,7 @@ class SketchBuilder:
         self._folded: list[tuple[Sequence[str], torch.Tensor]] = []
         self._waiting: dict[object, list[tuple[str, torch.Tensor]]] = defaultdict(list)
         self._num_waiting = 0
+        self._spare: dict[torch.device, int] = {}
         self._reached: dict[str, None] = {}
         self._lock = threading.Lock()  # autograd has a thread for each device
 
@@ -171,8 +177,10 @@ class SketchBuilder:
         self._reached[name] = None
         tensor = tensor.detach()
         is_output = name.startswith("output")
-        if is_output or tensor.is_cpu or tensor.numel() > _SMALL:
-            self._folded.append(([name], _fold(tensor[None], is_output)))
+        if is_output or tensor.is_cpu or tensor.numel() > _SMALL or self._is_full(tensor.device):
+            stack = tensor[None]
+            sums = on_device_or_cpu(lambda place: _fold(stack.to(place), is_output), stack.device)
+            self._folded.append(([name], sums))
             return
         with self._lock:
             kind = tensor.device, tensor.dtype, tensor.shape
@@ -199,6 +207,12 @@ class SketchBuilder:
             sums = torch.cat([sums for _, sums in folded]).cpu()
             rows.index_add_(0, torch.tensor(places, device="cpu"), sums)
         return Sketch(rows[:-1] / scale, names, [max(1, self.counts[name]) for name in names])
+
+    def _is_full(self, device: torch.device) -> bool:
+        """Whether waiting tensors could take the memory that the recorded pass itself needs."""
+        if device not in self._spare:
+            self._spare[device] = spare_memory(device)
+        return self._spare[device] < _FOR_WAITING
 
     def _fold_waiting(self) -> None:
         for pairs in self._waiting.values():

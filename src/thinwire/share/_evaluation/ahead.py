@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from thinwire.share import _time
+from thinwire.share._script.devices import TrainingPeak, spare_memory
 from thinwire.share._script.random import generator_digests
 from thinwire.share._script.trees import tensors_of
 
@@ -41,6 +42,8 @@ class ReadAhead:
         self._source: Iterator[Any] | None = None
         self._waiting: dict[int, Any] = {}
         self._waiting_size = 0
+        self._batch_size = 0
+        self._peak = TrainingPeak(device)
         self._unclaimed: Any = None
         self._num_read = 0
         self._is_exhausted = False
@@ -67,6 +70,7 @@ class ReadAhead:
         if inputs is not self._unclaimed:
             return False
         self._unclaimed = None
+        self._batch_size = max(self._batch_size, size_of(inputs))
         return True
 
     def count_left(self) -> int:
@@ -90,6 +94,12 @@ class ReadAhead:
         return None if is_last and self.keeps_last else self._waiting.get(index)
 
     def _has_room(self) -> bool:
+        if self._peak.size is not None:
+            self._peak.note()
+            # A loader that runs out of memory can't go on, and a later batch may be longer.
+            needed = 2 * (self._waiting_size + self._batch_size)
+            if spare_memory(self._device, self._peak.size) < needed:
+                return False
         return len(self._waiting) < 4 or self._waiting_size < _MAX_BYTES
 
     def _read_next(self) -> None:

@@ -28,6 +28,7 @@ from thinwire.share._memory.copies import lock_pages
 from thinwire.share._pool.feed import Buffers, Feed, Update
 from thinwire.share._pool.pool import Pool
 from thinwire.share._pool.reasons import Certainty
+from thinwire.share._script.devices import free_memory, spare_memory
 from thinwire.share._script.following import MAX_DIGESTS, Follower, History
 from thinwire.share._script.names import model_name
 from thinwire.share._script.state import State, postpone_full_collections, structure_of
@@ -108,6 +109,8 @@ class Replicas:
         self._replicas: dict[Peer, Replica] = {}
         self._layout: list[object] = []
         self._updated_at = 0
+        self._first_work = 0.0
+        self._most_work = 0.0
         self._begin_streams([])
         weakref.finalize(self, pool.models_gone.append, self._number)
 
@@ -197,6 +200,20 @@ class Replicas:
         """Free the stream's copy of the weights, which may lie on the GPU. `retrain` is next."""
         self._layout = []
         self._begin_streams([])
+
+    def leave_gpu(self) -> None:
+        """Keep the stream's copy of the weights in main memory from now on."""
+        self._feed.stream.reference.leave_gpu()  # the exact stream's always lies there
+
+    def expect(self, work: float, device: torch.device) -> None:
+        """Before a batch. If it is the largest so far, it may need the stream's part of the GPU."""
+        self._first_work = self._first_work or work
+        if work > self._most_work > 0 and not self.is_on_cpu:
+            spare = spare_memory(device)
+            # Only the first batch is sure to have been whole, and so to show in the peak.
+            if (free_memory(device) - spare) * (work / self._first_work - 1) > spare:
+                self.leave_gpu()
+        self._most_work = max(self._most_work, work)
 
     @property
     def age(self) -> int:

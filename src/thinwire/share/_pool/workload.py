@@ -9,7 +9,9 @@ A Trainer's step is a *workload*. So is a call with the same kinds of inputs and
 from __future__ import annotations
 
 import functools
+import gc
 import math
+import traceback
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
@@ -23,6 +25,7 @@ from thinwire.share._dealing.precision import Precision
 from thinwire.share._dealing.speeds import Speeds
 from thinwire.share._errors import (
     DoubtError,
+    FullGpuError,
     InconclusiveError,
     RepeatError,
     SmallJoinersError,
@@ -41,7 +44,7 @@ from thinwire.share._pool.replicas import Replica, Replicas
 from thinwire.share._pool.rollback import Rollback
 from thinwire.share._pool.scheduler import Agenda, Readiness, Rest, StepState
 from thinwire.share._pool.strategy import Output, Strategy
-from thinwire.share._script.devices import finished
+from thinwire.share._script.devices import finished, is_out_of_memory
 from thinwire.share._script.marks import Path, name_of
 from thinwire.share._script.obstacles import refuse_unfit
 from thinwire.share._script.rows import NORM_ROWS
@@ -54,6 +57,9 @@ OnAlone = Callable[[Exception, bool], None]
 
 _UNSUITED = 16
 """Batches in a row that are too small to divide, after which a workload rests."""
+
+_MAX_FULL = 3
+"""Passes that may find the GPU full, as unusually long batches do, before sharing is given up."""
 
 _LONGEST_ATTEMPT = 16
 """More divided passes between two rests were no failed attempt, but have paid for a while."""
@@ -105,6 +111,7 @@ class Workload:
         self._scheduler = pool.scheduler
         self._graphs = GraphSizes()
         self._num_surprises = 0
+        self._num_full = 0
         self._has_paid = False
         self._is_idle = False
         self._overhead_at_rest = 0.0
@@ -144,6 +151,14 @@ class Workload:
         self._scheduler.refuse(self._agenda, isinstance(error, SmallJoinersError))
         self.on_alone(error, False)
 
+    def note_full(self) -> None:
+        """A pass has run out of memory on the first host's GPU, and is about to be repeated."""
+        self.replicas.leave_gpu()
+        gc.collect()  # a failed pass may have left its activations in a cycle
+        self._num_full += 1
+        if self._num_full > _MAX_FULL + self.num_divided / 300 and not self.is_refused:
+            self.refuse(FullGpuError("the exchange and the checks"))
+
     def note_unsuited(self, num_in_a_row: int) -> None:
         """The present batch is too small to divide."""
         self._scheduler.note(StepState.UNSUITED)
@@ -165,13 +180,13 @@ class Workload:
                 return None
             if (deal := strategy.deal(state, joiners)) is None:
                 return self._scheduler.note(StepState.UNSUITED)
+            rollback = Rollback(state, strategy.includes_backward)
         except DoubtError:
             self.checks.ask_for_trials()
             return self._check(strategy, state, joiners)
         except Exception as error:
             log_error(f"planning a pass of {self.replicas.name}", error)
             return self._note_error(error)
-        rollback = Rollback(state, strategy.includes_backward)
         num_sent = self.num_divided
         try:
             output = strategy.compute(state, deal)
@@ -181,12 +196,15 @@ class Workload:
         except Exception as error:  # if it is the script's own, the whole pass raises it again
             log_error(f"a shared pass of {self.replicas.name}", error)
             self._scheduler.note(StepState.REPEATED)
+            traceback.clear_frames(error.__traceback__)  # which hold the pass's activations
             overwritten = rollback.undo()
             if self.num_divided > num_sent:
                 overwritten += self._undo_writes(state)
             self._warn_of(overwritten)
             if isinstance(error, RepeatError):
                 return None
+            if self._is_full(error):  # a check would need more memory still
+                return self.note_full()
             self._note_surprise(error)
         if not self.is_refused:
             self._check(strategy, state, [x for x in joiners if not x.peer.is_silent])
@@ -470,7 +488,13 @@ class Workload:
             self._note_error(check.error)
             check.error = None
 
+    def _is_full(self, error: Exception) -> bool:
+        is_joiners = isinstance(error, UndividableError | SurpriseError)
+        return is_out_of_memory(error) and not (is_joiners or self.replicas.is_on_cpu)
+
     def _note_error(self, error: Exception) -> None:
+        if self._is_full(error):
+            return self.note_full()
         if not isinstance(error, InconclusiveError):
             return self.refuse(error)
         self._scheduler.rest(self._agenda, StepState.INCONCLUSIVE)

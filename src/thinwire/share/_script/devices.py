@@ -6,6 +6,7 @@ Back ends other than CUDA's have these functions only in part, so a failure of o
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -104,7 +105,7 @@ class TrainingPeak:
         with log.tolerating(_ASKING):
             self._module = torch.get_device_module(device)
             self._earlier = self._module.max_memory_allocated(device)
-            if 3 * spare_memory(device) < self._earlier:  # the cache may still hold that peak
+            if spare_memory(device) < self._earlier:  # the cache may still hold that peak
                 self._module.empty_cache()
             self.size = 0
 
@@ -134,17 +135,21 @@ def forbid_spilling(device: torch.device) -> None:
             module.set_per_process_memory_fraction(fraction, device)
 
 
-def memory_counters(device: torch.device) -> tuple[int, float]:
-    """The bytes that tensors hold on a card, and all that were ever allocated. 0 if unknown."""
+def allocated_memory(device: torch.device) -> int:
+    """The bytes that tensors hold on a GPU now; 0 if it doesn't tell."""
     if device.type == "cpu":
-        return 0, 0
+        return 0
     try:
-        module = torch.get_device_module(device)
-        statistics = getattr(module, "memory_stats", lambda _: {})(device)
-        return module.memory_allocated(device), statistics.get("allocated_bytes.all.allocated", 0)
+        return torch.get_device_module(device).memory_allocated(device)
     except Exception as error:
         log.tolerated(_ASKING, error)
-        return 0, 0
+        return 0
+
+
+def free_memory(device: torch.device) -> float:
+    """The bytes that further tensors could take on a GPU now; infinite if it doesn't tell."""
+    within_reach = spare_memory(device, peak=0)
+    return within_reach - allocated_memory(device) if within_reach else math.inf
 
 
 def is_capturing(device: torch.device) -> bool:

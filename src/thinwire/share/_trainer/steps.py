@@ -25,6 +25,7 @@ from thinwire.share._script.devices import Moment
 from thinwire.share._script.modules import read_modules, unwrapped
 from thinwire.share._script.names import model_name
 from thinwire.share._script.obstacles import refuse_unfit_step
+from thinwire.share._script.placement import Placement
 from thinwire.share._script.rows import cost_of
 from thinwire.share._script.state import State
 from thinwire.share._script.trainers import trainer_state
@@ -46,6 +47,7 @@ class SharedTrainer:
         self._on_begin = on_begin
         self._trainer = trainer
         self._training: Training | None = None
+        self._placement: Placement | None = None
         self._num_steps = 0
         self._batches: list[Any] = []
         self._position = 0
@@ -125,6 +127,7 @@ class SharedTrainer:
                 workload.replicas.offer()
                 self._on_begin(workload.replicas, state)
                 self._training = Training(workload, self._trainer)
+                self._placement = Placement(self._trainer.model)
             except Exception as error:
                 log_error("reading the Trainer", error)
                 pool.keep_alone(model_name(self._trainer.model), error)
@@ -133,7 +136,9 @@ class SharedTrainer:
         elif pool.poll():
             if not self._trainer.model.training:
                 pool.scheduler.note_evaluation()
-            self._works = {pool.name: sum(map(cost_of, self._batches))}
+            works = list(map(cost_of, self._batches))
+            self._works = {pool.name: sum(works)}
+            self._training.workload.replicas.expect(max(works), self._trainer.args.device)
             self._start = self._now()
             self._is_dividing = self._training.workload.may_share()
 
@@ -191,6 +196,9 @@ class SharedTrainer:
             apply_record(state, training.plan.watched, training.plan.in_place, record)
 
     def _end_step(self) -> None:
+        if self._training and self._placement and (obstacle := self._placement.obstacle()):
+            self._training.workload.refuse(obstacle)
+        self._placement = None
         ended = None
         if self._training and self._start:
             work = sum(self._works.values())

@@ -22,6 +22,7 @@ from thinwire._base.checksums import checksum_of
 from thinwire._base.torch_internals import storage_id
 from thinwire.share._errors import UndividableError
 from thinwire.share._script.bulk import all_equal, are_usual, dtype_of, shape_of
+from thinwire.share._script.full_gpu import on_device_or_cpu
 from thinwire.share._script.trees import as_bytes, plain_data
 from thinwire.share._transport import codec
 
@@ -124,8 +125,12 @@ class Span:
             for memory in [_memory_of(x) for x in parts if x is not None]:
                 hashed.update(memory)
             return [torch.tensor(hashed.intdigest() >> 1, device="cpu")]
-        vector = self.flatten(tensors, device) if vector is None else vector
-        return [checksum_of(vector.view(torch.int32))]
+
+        def checksum_on(place: torch.device) -> torch.Tensor:
+            values = self.flatten(tensors, place) if vector is None else moved(vector, place)
+            return checksum_of(values.view(torch.int32))
+
+        return [on_device_or_cpu(checksum_on, device if vector is None else vector.device)]
 
 
 _packed: weakref.WeakValueDictionary[int, torch.Tensor] = weakref.WeakValueDictionary()
@@ -224,10 +229,10 @@ class Group:
         return params[self.span.members[0]].device
 
     def flatten(
-        self, params: Sequence[torch.Tensor], out: torch.Tensor | None = None
+        self, params: Sequence[torch.Tensor], device: torch.device, out: torch.Tensor | None = None
     ) -> torch.Tensor:
-        """Its parameters' values as a new vector, or in `out`."""
-        return self.span.flatten([params[x] for x in self.span.members], self.device(params), out)
+        """Its parameters' values as a new vector on a device, or in `out`."""
+        return self.span.flatten([params[x] for x in self.span.members], device, out)
 
     def checksums(
         self, params: Sequence[torch.Tensor], vector: torch.Tensor | None = None

@@ -30,6 +30,7 @@ class Store:
         self._copies: dict[Hashable, HostCopy] = {}
         self._lent: set[Hashable] = set()
         self._has_room: dict[torch.device, bool] = {}
+        self._has_left = False
 
     def __contains__(self, key: Hashable) -> bool:
         return key in self._vectors
@@ -84,7 +85,15 @@ class Store:
         for device, has_room in self._has_room.items():
             self._has_room[device] = has_room and spare_memory(device) >= self._size
 
+    def leave_gpu(self) -> None:
+        """Move all vectors to main memory, and keep later ones there too."""
+        self._has_left = True
+        for key in [key for key, vector in self._vectors.items() if not vector.is_cpu]:
+            self.put(key, self._vectors[key])
+
     def _fits(self, device: torch.device) -> bool:
+        if self._has_left:
+            return False
         if device not in self._has_room:
             self._has_room[device] = spare_memory(device) >= _MARGIN * self._size
         return self._has_room[device]

@@ -6,12 +6,14 @@ miss. The first host's own weights are only read.
 
 The arithmetic is queued on the parameters' device, a group of buckets at a time. Whether the values
 were finite is seen only when their codes have reached main memory, so that costs no further wait.
+Where the first host's GPU has no room for a group, its CPU does that arithmetic, with equal bits.
 """
 
 from __future__ import annotations
 
 import cmath
 import contextlib
+import functools
 import itertools
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -22,6 +24,7 @@ from thinwire._base.flat import is_finite, widened
 from thinwire._base.torch_internals import version
 from thinwire.share._errors import MalformedError, NotFiniteError
 from thinwire.share._memory.copies import Download, is_shared, shared_empty, uploaded
+from thinwire.share._script.full_gpu import on_device_or_cpu
 from thinwire.share._script.trees import assign
 from thinwire.share._transport import codec
 from thinwire.share._transport.buckets import (
@@ -52,6 +55,11 @@ _MOMENTUM = 0.8
 """The part of the weights' last change that is expected again."""
 
 _COMPILED_FROM = 1 << 22
+
+_PIECE = 1 << 20
+"""The values at a time in which a gradient in main memory is added on a GPU."""
+
+_CPU = torch.device("cpu")
 
 JOINER_PARTS = 8
 """A joiner's groups are small, since it computes while the others are on the link.
@@ -232,6 +240,10 @@ class Reference:
         pairs = zip(self.groups, self.lend(), strict=True)
         return [weight for group, vector in pairs for weight in group.span.split(vector)]
 
+    def leave_gpu(self) -> None:
+        """Keep all vectors in main memory from now on."""
+        self._store.leave_gpu()
+
     def _forget(self, number: int) -> None:
         self._pieces.pop(number, None)
         self._downloads.pop(number, None)
@@ -306,11 +318,17 @@ class WeightStream:
 
     def errors(self, params: Sequence[torch.Tensor]) -> list[float]:
         """The root mean square of each parameter's distance from the reference. Blocks."""
-        sums = []
-        for number, group in enumerate(self.reference.groups):
-            weights = widened(group.flatten(params))
-            weights -= self.reference.read(number, weights.device)
-            sums.append(torch.linalg.vector_norm(weights.view(-1, codec.BLOCK), dim=1))
+        groups = self.reference.groups
+
+        def distances(number: int, device: torch.device) -> torch.Tensor:
+            weights = widened(groups[number].flatten(params, device))
+            weights -= self.reference.read(number, device)
+            return torch.linalg.vector_norm(weights.view(-1, codec.BLOCK), dim=1)
+
+        sums = [
+            on_device_or_cpu(functools.partial(distances, number), group.device(params))
+            for number, group in enumerate(groups)
+        ]
         lengths = [size // codec.BLOCK for span in self.reference.spans for size in span.sizes]
         blocks = torch.cat([x.cpu() for x in sums]).split(lengths)
         pairs = zip(blocks, params, strict=True)
@@ -374,17 +392,21 @@ class WeightStream:
     def _parcels(self, params: Sequence[torch.Tensor], bits: int, predicted: bool) -> _Parcels:
         """Queue each group's coding and its copy to main memory, when the group is asked for."""
         lacks_sums = not self._sums
-        for number, group in enumerate(self.reference.groups):
+
+        def code(number: int, device: torch.device) -> Parcel:
+            group = self.reference.groups[number]
             group_bits = group.span.bits(bits)
             shared = None
-            if group_bits == 32 and group.device(params).type == "cpu":
+            if group_bits == 32 and device.type == "cpu":
                 shared = shared_empty([sum(group.sizes)], group.span.dtype)
-            weights = group.flatten(params, shared)
-            if lacks_sums:
-                self._sums += group.checksums(params, weights)
+            weights = group.flatten(params, device, shared)
+            sums = group.checksums(params, weights) if lacks_sums else []
             parcel = self._encode(number, weights, group_bits, predicted)
-            del weights  # so that the next group can have its memory
-            yield number, parcel
+            self._sums += sums
+            return parcel
+
+        for number, group in enumerate(self.reference.groups):
+            yield number, on_device_or_cpu(functools.partial(code, number), group.device(params))
 
     def _once_arrived(self, parcels: _Parcels, params: Sequence[torch.Tensor]) -> Iterator[Packet]:
         """Each parcel's packets as soon as it is in main memory, while later ones are coded."""
@@ -432,7 +454,7 @@ class WeightStream:
 
     def _packets(self, number: int, params: Sequence[torch.Tensor], parcel: Parcel) -> list[Packet]:
         if not parcel.is_finite():  # the exact weights replace what that has made of the reference
-            weights = self.reference.groups[number].flatten(params)
+            weights = self.reference.groups[number].flatten(params, _CPU)
             parcel = self._encode(number, weights, 32, predicted=False)
         if parcel.bits == 32:
             self.reference.replace(number, parcel.buffers()[0])
@@ -569,7 +591,10 @@ def verify_gradient(spans: Sequence[Span], packets: Mapping[int, Packet]) -> Non
 def accumulate(
     params: Sequence[torch.Tensor], gradients: Iterator[tuple[int, torch.Tensor]]
 ) -> None:
-    """Add to `.grad`, so that few of the gradients are in memory at a time. It may keep them."""
+    """Add to `.grad`, so that few of the gradients are in memory at a time. It may keep them.
+
+    A gradient may lie in main memory. It then needs no room on its parameter's GPU, beside `.grad`.
+    """
     batch: list[tuple[torch.Tensor, torch.Tensor]] = []
     count = 0
     for index, gradient in gradients:
@@ -577,8 +602,10 @@ def accumulate(
         if gradient.is_cpu:  # at once, while the gradient is in the cache
             if param.grad is None:
                 param.grad = torch.empty_like(param).copy_(gradient)
-            else:
+            elif param.is_cpu:
                 param.grad.add_(gradient)
+            else:
+                _add_in_pieces(param.grad, gradient)
             continue
         if param.grad is None and _has_layout_of(param, gradient):
             param.grad = gradient
@@ -590,6 +617,22 @@ def accumulate(
             batch = []
             count = 0
     _accumulate(batch)
+
+
+def _add_in_pieces(total: torch.Tensor, gradient: torch.Tensor) -> None:
+    def add(target: torch.Tensor, piece: torch.Tensor, device: torch.device) -> None:
+        if device == target.device:
+            target.add_(piece.to(device))
+        else:
+            target.copy_(target.to(device).add_(piece))
+
+    if total.is_contiguous():
+        total = total.view(-1)
+        gradient = gradient.reshape(-1)
+    step = max(1, _PIECE // total.shape[1:].numel())
+    for start in range(0, len(total), step):
+        pieces = total[start : start + step], gradient[start : start + step]
+        on_device_or_cpu(functools.partial(add, *pieces), total.device)
 
 
 def _has_layout_of(param: torch.Tensor, gradient: torch.Tensor) -> bool:
@@ -613,24 +656,49 @@ def _accumulate(batch: Sequence[tuple[torch.Tensor, torch.Tensor]]) -> None:
 def gradients_in(
     spans: Sequence[Span], packets: dict[int, Packet], params: Sequence[torch.Tensor], scale: float
 ) -> Iterator[tuple[int, torch.Tensor]]:
-    """Take a verified gradient out of its packets: each used parameter's index and gradient."""
+    """Take a verified gradient out of its packets: each used parameter's index and gradient.
+
+    A gradient lies on its parameter's device, or in main memory if it is large or the GPU is full.
+    """
     compiled = sum(sum(span.sizes) for span in spans) >= _COMPILED_FROM
+
+    def decode(run: Sequence[Packet], device: torch.device) -> dict[int, torch.Tensor]:
+        heads = [head for head, _ in run]
+        bits = heads[0].bits
+        sizes = [sum(spans[head.index].sizes) for head in heads]
+        buffers = _on_device(run, device)
+        vector = buffers[0] if bits == 32 else codec.decode(buffers, bits, compiled, None, sizes)
+        if scale != 1:
+            vector = widened(vector).mul_(scale)
+        vector = vector.to(spans[heads[0].index].dtype)
+        gradients = {}
+        for head, start in zip(heads, itertools.accumulate(sizes, initial=0), strict=False):
+            span = spans[head.index]
+            unused = set(head.unused)
+            for place, gradient in enumerate(span.split(vector, start)):
+                if place not in unused:
+                    gradients[span.members[place]] = gradient
+        return gradients if vector.is_cpu else _fitted(gradients, params)
+
     for group in groups_of(spans, params):
-        device = group.device(params)
         for bits, run in itertools.groupby(map(packets.pop, group.buckets), lambda x: x[0].bits):
-            own = list(run)
-            sizes = [sum(spans[head.index].sizes) for head, _ in own]
-            buffers = _on_device(own, device)
-            vector = (
-                buffers[0] if bits == 32 else codec.decode(buffers, bits, compiled, None, sizes)
-            )
-            if scale != 1:
-                vector = widened(vector).mul_(scale)
-            vector = vector.to(group.span.dtype)
-            for (head, _), start in zip(own, itertools.accumulate(sizes, initial=0), strict=False):
-                span = spans[head.index]
-                unused = set(head.unused)
-                for place, gradient in enumerate(span.split(vector, start)):
-                    if place not in unused:
-                        member = span.members[place]
-                        yield member, moved(gradient, params[member].device)
+            # One tensor, such as an embedding, may have gigabytes. Exact values need no decoding.
+            goes_in_pieces = bits == 32 and scale == 1 and sum(group.sizes) > GROUP
+            device = _CPU if goes_in_pieces else group.device(params)
+            yield from on_device_or_cpu(functools.partial(decode, list(run)), device).items()
+
+
+def _fitted(
+    views: dict[int, torch.Tensor], params: Sequence[torch.Tensor]
+) -> dict[int, torch.Tensor]:
+    """The gradients in one vector of a GPU, in a form that `accumulate` adds without allocating.
+
+    A view that becomes a `.grad` keeps the whole vector alive. So either all do, or none.
+    """
+    views = {index: moved(view, params[index].device) for index, view in views.items()}
+    new = [index for index in views if params[index].grad is None]
+    if len(new) == len(views) and all(_has_layout_of(params[x], views[x]) for x in new):
+        return views
+    copies = [torch.empty_like(params[index]) for index in new]
+    assign(copies, [views[index] for index in new], add=False)
+    return views | dict(zip(new, copies, strict=True))

@@ -17,6 +17,7 @@ import torch
 from thinwire._base.torch_internals import set_versions, version
 from thinwire.share._calls.takeover import Gradients, Takeover
 from thinwire.share._calls.task import CallTask, GradOutputs, backward
+from thinwire.share._checking.deterministic import weights_as
 from thinwire.share._script.bulk import data_of, set_data
 from thinwire.share._script.gradients import spare_hooks
 from thinwire.share._script.marks import Path
@@ -52,6 +53,11 @@ def computing_with(
         if versions:
             set_versions(params, counted)
         torch.clear_autocast_cache()
+
+
+def are_off_gpu(weights: WeightValues, params: Sequence[torch.Tensor]) -> bool:
+    """Whether some values for a GPU's parameters lie in main memory."""
+    return any(x.is_cpu and not param.is_cpu for x, param in zip(weights, params, strict=True))
 
 
 @contextlib.contextmanager
@@ -97,12 +103,17 @@ class HandedCall:
         self.effects: list[Path] = []
         self.may_wait = False
         self.keeps_graph = True
-        self.grad_outputs: GradOutputs | None = None
+        self.grad_outputs: dict[int, torch.Tensor] | None = None
         self.origin: Origin | None = None
         self._sources: Sequence[torch.Tensor] = ()
         self._model = model
         self._task = task
         self._weights = weights
+
+    def leave_gpu(self) -> None:
+        """Keep the call's weights in main memory."""
+        weights = [x.cpu() for x in self._weights() or ()]
+        self._weights = lambda: weights or None
 
     @property
     def has_sources(self) -> bool:
@@ -128,12 +139,15 @@ class HandedCall:
     @contextlib.contextmanager
     def repeated(self) -> Iterator[Takeover]:
         """The first host computes the call, inside this block."""
-        with (
-            torch.inference_mode(False),
-            trained_as(self.state),
-            computing_with(self.state.params, self._weights()),
-        ):
+        with torch.inference_mode(False), trained_as(self.state), self._with_its_weights():
             yield Takeover(self._model, self.state, self._task(), effects=self.effects)
+
+    def _with_its_weights(self) -> contextlib.AbstractContextManager[None]:
+        params = self.state.params
+        weights = self._weights()
+        if weights and are_off_gpu(weights, params):
+            return weights_as(params, weights)  # in the real ones' place, since the GPU may be full
+        return computing_with(params, weights)
 
     def accumulate_here(self, grad_outputs: GradOutputs) -> None:
         """Repeat a call whose backward pass was handed over and has failed, and add to `.grad`."""
@@ -162,6 +176,35 @@ class HandedCall:
         with torch.no_grad():
             gradients = self.gradients_now(grad_outputs)[len(self.state.trained) :]
         backward(self._sources, {i: x for i, x in enumerate(gradients) if x is not None})
+
+
+def backward_and_free(outputs: list[torch.Tensor], grad_outputs: dict[int, torch.Tensor]) -> None:
+    """As `backward`, but it empties both arguments.
+
+    The script's own pass frees an output and its gradient early on, and logits may have gigabytes.
+    """
+    used = [index for index in grad_outputs if outputs[index].requires_grad]
+    if not used:
+        return
+    gradients = [grad_outputs[index].to(outputs[index]) for index in used]
+    with torch.enable_grad():
+        root: Any = _Root.apply(gradients, *(outputs[index] for index in used))
+    outputs.clear()
+    grad_outputs.clear()
+    backward([root], {0: root.detach()})
+
+
+class _Root(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, gradients: list[torch.Tensor], *outputs: torch.Tensor) -> torch.Tensor:
+        ctx.gradients = gradients
+        return outputs[0].new_empty(0)
+
+    @staticmethod
+    def backward(ctx: Any, *_: Any) -> Any:
+        gradients = tuple(ctx.gradients)
+        ctx.gradients.clear()
+        return None, *gradients
 
 
 class _Handed(torch.autograd.Function):

@@ -180,6 +180,13 @@ class OwedGradients:
             else:
                 self._pay(debt)
 
+    def leave_gpu(self) -> None:
+        """Move the values of all that is owed to main memory. Blocks."""
+        for debt in self._debts:
+            collected = debt.collect()
+            with _outside_evaluation():
+                collected.gradients = [None if x is None else x.cpu() for x in collected.gradients]
+
     def drop(self, debt: Debt) -> None:
         """This gradient won't count."""
         self._debts.remove(debt)

@@ -217,7 +217,7 @@ def add_gradients(params: Sequence[torch.Tensor], gradients: Sequence[torch.Tens
         if gradient is not None and present[index] is None:
             param.grad = gradient.to(param)
         elif gradient is not None:
-            others.append((index, gradient.to(param)))
+            others.append((index, gradient if gradient.is_cpu else gradient.to(param)))
     accumulate(params, iter(others))
 
 

@@ -30,7 +30,7 @@ from thinwire.share._transport.stream import (
     verify_tensors,
 )
 from thinwire.share._whole_calls.effects import norms_of
-from thinwire.share._whole_calls.handed import HandedCall, WeightValues
+from thinwire.share._whole_calls.handed import HandedCall, WeightValues, are_off_gpu
 from thinwire.share._whole_calls.own import Until, add_gradients
 from thinwire.share._whole_calls.task import (
     Dumped,
@@ -123,6 +123,8 @@ class _SentWeights:
             return None  # which spares a full card the copy
         pairs = zip(stream.reference.groups, self._vectors, strict=True)
         values = [weight for group, vector in pairs for weight in group.span.split(vector)]
+        if are_off_gpu(values, self._params):
+            return values
         return [torch.empty_like(x).copy_(y) for x, y in zip(self._params, values, strict=True)]
 
 

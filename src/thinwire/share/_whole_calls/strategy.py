@@ -20,7 +20,6 @@ from thinwire.share._calls.task import (
     GradOutputs,
     Inputs,
     autocast_type,
-    backward,
     sources_of,
 )
 from thinwire.share._checking.noise import epsilon_of_model
@@ -42,7 +41,12 @@ from thinwire.share._script.trees import detached, dump, plain_data, tensors_of,
 from thinwire.share._script.watcher import Pause
 from thinwire.share._whole_calls.check import ALL_OUTPUTS, CheckedWholeCall
 from thinwire.share._whole_calls.effects import apply_effects, norms_of, set_norms
-from thinwire.share._whole_calls.handed import HandedCall, WeightValues, computing_with
+from thinwire.share._whole_calls.handed import (
+    HandedCall,
+    WeightValues,
+    backward_and_free,
+    computing_with,
+)
 from thinwire.share._whole_calls.outputs import Forms, OutputPath, output_paths
 from thinwire.share._whole_calls.owed import OwedGradients
 from thinwire.share._whole_calls.own import OwnBackward, Thread
@@ -240,23 +244,24 @@ class CallInTurn:
         return with_tensors(output, tensors), tensors
 
     def backward_here(
-        self, grad_outputs: GradOutputs, watch: Stopwatch, forward: Stopwatch
+        self, grad_outputs: dict[int, torch.Tensor], watch: Stopwatch, forward: Stopwatch
     ) -> None:
-        """Run the backward pass that was handed over, and add to `.grad`."""
+        """Run the backward pass that was handed over, and add to `.grad`. It empties the dict."""
         assert self.handed is not None
         state = self.handed.state
         checked = self._checked
+        used = list(grad_outputs)
         with computing_with(state.params, self.weights, self.versions), watch.running():
             if checked is None or not checked.check.is_recording():
-                return backward(self.outputs, grad_outputs)
+                return backward_and_free(self.outputs, grad_outputs)
             gradients = AddedGradients(checked.check, state, is_tapped=lambda _: True)
             with checked.check.recording():
                 checked.check.give(Cue(grad_outputs))
             with gradients.watching():
-                backward(self.outputs, grad_outputs)
+                backward_and_free(self.outputs, grad_outputs)
         with checked.check.recording():
             profile = self._profile
-            profile.wanted.update(checked.places[index] for index in grad_outputs)
+            profile.wanted.update(checked.places[index] for index in used)
             profile.reached = gradients.reached
             sketches = [gradients.sketch(), checked.sketch, sketch_inputs({})]
             epsilon = epsilon_of_model(state, checked.dtypes)

@@ -12,12 +12,13 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Container, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, Any
 
 import msgspec
 import torch
 
+from thinwire._base.torch_internals import saves_on_cpu
 from thinwire.share._calls.task import CallTask, GradOutputs, backward, forward
 from thinwire.share._errors import SurpriseError
 from thinwire.share._joiner.exchange import Answer, CancelledError
@@ -127,13 +128,19 @@ class WholeCall:
     withheld: Container[OutputPath]
     counts: torch.Tensor
     room: int
+    saves_on_cpu: bool = field(default_factory=saves_on_cpu)
     may_overlap = True
     reply_type = Returned
 
     def on(self, device: torch.device) -> CallTask:
         """The call, with new copies of its inputs."""
         inputs = load(*self.inputs, device)
-        return CallTask(inputs=inputs, autocast=self.autocast, generators=self.generators)
+        return CallTask(
+            inputs=inputs,
+            autocast=self.autocast,
+            generators=self.generators,
+            saves_on_cpu=self.saves_on_cpu,
+        )
 
     def rehearse(self, worker: Worker) -> Any:
         """Run a forward pass whose result doesn't count."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import traceback
 import weakref
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -12,18 +13,22 @@ from enum import Enum, auto
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from thinwire._base.torch_internals import FOR_ALTERNATING_BATCHES, FOR_SHARING
+from thinwire._base.torch_internals import FOR_ALTERNATING_BATCHES, FOR_SHARING, version
 from thinwire.share._calls.graph import INNER, RETURN_IT, MarkedCall
 from thinwire.share._calls.task import GradOutputs
 from thinwire.share._calls.way import BackwardPass, Call, Event, Forward, Surroundings
 from thinwire.share._dealing.timeline import EndedPass
-from thinwire.share._errors import UndividableError
+from thinwire.share._errors import FullGpuError, UndividableError, log_error
 from thinwire.share._pool.replicas import Replica
+from thinwire.share._pool.rollback import Rollback
 from thinwire.share._pool.scheduler import StepState
 from thinwire.share._pool.workload import Workload
-from thinwire.share._script.devices import Moment, Stopwatch
+from thinwire.share._script.devices import Moment, Stopwatch, is_out_of_memory
+from thinwire.share._script.full_gpu import unless_full
 from thinwire.share._script.obstacles import obstacle_in_torch
+from thinwire.share._script.rows import cost_of
 from thinwire.share._script.state import State
+from thinwire.share._script.trees import tensors_of
 from thinwire.share._script.writes import FrozenWrites
 from thinwire.share._whole_calls.delay import DelayedGradients
 from thinwire.share._whole_calls.discards import Discards, Fate
@@ -141,7 +146,10 @@ class WholeCalls:
         with self._surroundings.replays.watching(self.workload, call.device):
             mode = self._mode if call.has_plain_inputs else Mode.WATCHING
             state = call.read_state(self.workload) if self._needs_state(call, mode) else None
-            forward = self._forward(call, state, mode is Mode.DELAYED)
+            if call.device.type == "cpu":
+                forward = self._forward(call, state, mode is Mode.DELAYED)
+            else:
+                forward = self._forward_on_gpu(call, state, mode is Mode.DELAYED)
         self._errors.raise_fatal()
         return forward
 
@@ -155,11 +163,38 @@ class WholeCalls:
             return False
         return self.workload.may_share() or self._delay.is_running
 
+    def _forward_on_gpu(self, call: Call, state: State | None, is_delayed: bool) -> Forward:
+        """As `_forward`, but the call becomes a plain one if it needs this way's memory."""
+        memory = self._memory
+        device = state.device if state else self.loop.params[0].device
+        work = cost_of(call.inputs)
+        memory.before_call(device, work)
+        self.workload.replicas.expect(work, device)
+        if state is None:
+            return self._forward(call, None, is_delayed)
+        if is_delayed and memory.is_estimating and not memory.allows_delay(device, _size(state)):
+            self._leave_gpu()
+            memory.measure_again()
+            return self._forward(call, None, is_delayed=False)
+        rollback = Rollback(state, with_gradients=False)
+        versions = _versions_of(call)
+        try:
+            return self._forward(call, state, is_delayed)
+        except Exception as error:
+            # A call can't be repeated once it has written to its inputs or to a large buffer.
+            if not is_out_of_memory(error) or _versions_of(call) != versions:
+                raise
+            log_error("a call on a full GPU", error, may_fail=True)
+            traceback.clear_frames(error.__traceback__)  # which hold the call's activations
+            if rollback.undo():
+                raise
+        self._note_full()
+        return self._forward(call, None, is_delayed=False)
+
     def _forward(self, call: Call, state: State | None, is_delayed: bool) -> Forward:
         workload = self.workload
         timeline = self._pool.timeline
         device = state.device if state else self.loop.params[0].device
-        self._memory.before_call(device)
         self._inputs.forget_last()
         if state is not None:
             self.loop.follow(state.params)
@@ -177,6 +212,7 @@ class WholeCalls:
                 result = workload.run(strategy, state) if state and workload.may_share() else None
                 if result is None:
                     self._owed.finish_own(state)
+                    self._memory.before_own_call(device)
                     if strategy.assignment is None:  # so the time of planning isn't one PC's
                         start = timeline.moment(device)
                     result = strategy.compute_here(state, predicted, forward)
@@ -206,15 +242,15 @@ class WholeCalls:
             return None
         if not self.workload.num_divided and (obstacle := obstacle_in_weights(state.params)):
             raise obstacle
-        size = sum(param.nbytes for param in state.params)
+        size = _size(state)
         self._planner.allows_delay = self._memory.allows_delay(state.device, size)
         may_wait = self._memory.allows_waiting(state.device, size, is_delayed)
         may_wait = may_wait and not self._errors.has_overwritten
         assignment = self._planner.next(replicas, work, is_delayed, may_wait)
         if is_delayed and self._planner.needs_delay and not self._planner.allows_delay:
-            raise UndividableError(
-                "this GPU has no room for the weights that delayed gradients need"
-            )
+            raise FullGpuError("the weights that delayed gradients need")
+        if not may_wait:
+            self._profile.copies.forget()
         if assignment is None:
             return None
         if assignment.replica is None:  # the first host's call is a part of the shared plan
@@ -291,9 +327,10 @@ class WholeCalls:
         self, record: _WholeRecord, obstacle: UndividableError | None, keeps_graph: bool
     ) -> None:
         """Tell the call's node whether the pass may leave its gradient for later."""
-        self._memory.before_backward(record.device)
         if record.strategy is None:  # a second pass through one call
             return self._owed.collect()
+        if not record.strategy.remote:
+            self._memory.before_backward(record.device)
         handed = record.strategy.handed
         if handed is None:
             return
@@ -317,10 +354,12 @@ class WholeCalls:
         if handed and handed.grad_outputs is not None:
             grad_outputs = handed.grad_outputs
             handed.grad_outputs = None
+            self._memory.note_handed(grad_outputs.values())
             if strategy.remote:
                 host = strategy.remote.replica.peer.name
             if handed.has_sources:
-                self._inputs.note_skipped(functools.partial(handed.reach_inputs, grad_outputs))
+                reach = functools.partial(handed.reach_inputs, dict(grad_outputs))
+                self._inputs.note_skipped(reach)
             handed.origin = self._errors.origin()
             with torch.no_grad():
                 self._hand_over(record, strategy, grad_outputs)
@@ -331,12 +370,12 @@ class WholeCalls:
         if handed and self._owed:
             self._writes.watch(handed.state)
         strategy.close()
-        self._memory.after_backward(record.device)
+        self._memory.after_backward()
         backward.works[host] += self.workload.seconds_alone(record.work)
         self._time(record, strategy, backward)
 
     def _hand_over(
-        self, record: _WholeRecord, strategy: CallInTurn, grad_outputs: GradOutputs
+        self, record: _WholeRecord, strategy: CallInTurn, grad_outputs: dict[int, torch.Tensor]
     ) -> None:
         """Have the call's real backward pass run: on its joiner, later, or now."""
         handed = strategy.handed
@@ -357,16 +396,47 @@ class WholeCalls:
             self._owe(total, record, scale)
             if now is not None:
                 own.advance(None, now)
-        elif assignment and assignment.waits and assignment.replica is None and strategy.weights:
+        elif self._waits(strategy, handed.state, record.is_late):
             self._owe(strategy.backward_later(grad_outputs, self._thread, watch), record, scale)
         else:
-            run = functools.partial(strategy.backward_here, grad_outputs, watch, record.forward)
             if record.is_late:
-                self._owe(Collected(handed.state.params, run), record, scale)
+                self._owe(self._late_gradient(record, strategy, grad_outputs), record, scale)
             else:
-                run()
+                strategy.backward_here(grad_outputs, watch, record.forward)
             watch.stop()
         self._surroundings.reads.watch(self, self.loop.ids)
+
+    def _waits(self, strategy: CallInTurn, state: State, is_late: bool) -> bool:
+        """Whether the first host's pass is put off. Only now are its activations known."""
+        assignment = strategy.assignment
+        if not (assignment and assignment.waits and assignment.replica is None):
+            return False
+        has_room = self._memory.allows_waiting(state.device, _size(state), is_late)
+        return has_room and bool(strategy.weights)
+
+    def _late_gradient(
+        self, record: _WholeRecord, strategy: CallInTurn, grad_outputs: GradOutputs
+    ) -> Collected:
+        """Run the first host's pass beside `.grad`. If the delay's memory is in its way, twice."""
+        handed = strategy.handed
+        assert handed is not None
+
+        def run() -> None:
+            strategy.backward_here(dict(grad_outputs), record.backward, record.forward)
+
+        def repeat() -> None:
+            with handed.repeated() as here:
+                here.accumulate(grad_outputs)
+
+        def with_more_room() -> Collected:
+            handed.leave_gpu()
+            strategy.weights = None
+            self._note_full()
+            return Collected(handed.state.params, repeat)
+
+        if record.device.type == "cpu":
+            return Collected(handed.state.params, run)
+        return unless_full(lambda: Collected(handed.state.params, run), with_more_room)
 
     def _owe(self, gradient: OwedGradient, record: _WholeRecord, scale: float) -> None:
         if record.is_late:
@@ -438,6 +508,8 @@ class WholeCalls:
         is_ours = optimizer is not None and self.loop.holds(optimizer)
         if event is Event.LEFT:
             self._leave()
+        elif event is Event.GPU_FULL:
+            self._leave_gpu()
         elif event is Event.OTHER_CALL:
             self._owed.finish_own()
         elif event is Event.INNER_USE:
@@ -474,6 +546,16 @@ class WholeCalls:
         if self._owed:
             self._owed.collect()
 
+    def _leave_gpu(self) -> None:
+        """Give up all memory on the GPU. A late gradient waits in main memory, and still counts."""
+        self._delay.end()
+        self._leave()
+        self._owed.leave_gpu()
+
+    def _note_full(self) -> None:
+        self.workload.note_full()
+        self._leave_gpu()
+
     def _close(self) -> None:
         """No thread may stay inside autograd."""
         self._writes.close()
@@ -482,6 +564,14 @@ class WholeCalls:
         own = self._owed.own
         if own.backward and own.backward.has_begun:
             own.advance(None)
+
+
+def _size(state: State) -> int:
+    return sum(param.nbytes for param in state.params)
+
+
+def _versions_of(call: Call) -> list[int]:
+    return [version(x) for x in tensors_of(call.inputs) if not x.is_inference()]
 
 
 def _assign(
