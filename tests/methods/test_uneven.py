@@ -150,6 +150,15 @@ def test_a_scripts_fine_stage_plans_anew_after_two_cycles_of_a_straggler():
     assert 0 in commit(rule, 0)
 
 
+def test_a_scripts_search_of_the_commit_rate_begins_anew_with_another_period():
+    rule = rule_of(ADSP(), 2)
+    for _ in range(5):  # one worker has begun, and ends a whole trial
+        rule.center.time += 1
+        commit(rule, 0, cycle=1.0)
+    commit(rule, 1, cycle=10.0)
+    assert commit(rule, 1, cycle=10.0)[1].numbers["seconds"] == pytest.approx(10)
+
+
 def test_commits_of_a_wrong_form_are_refused():
     rule, index = rule_of(ASHL(), 1), torch.tensor([1], dtype=torch.int32)
     good = Message((torch.ones(1), index), dict.fromkeys(rule.numbers, 1.0))

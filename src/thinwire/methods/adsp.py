@@ -310,6 +310,9 @@ class _Rule(ChangesRule):
         if not wanted / 1.5 < self._check < 1.5 * wanted:  # small changes would blur the trials
             self._check = wanted
             self._due.clear()  # debts of a period that was too short
+            if self.may_warm_up:  # and its trials, which a script's first rank may have had alone
+                self._search = RateSearch(self._method.commits, self._method.target)
+                self._checked, self._points = self.center.now(), []
 
     def _observe(self, now: float, loss: float) -> None:
         self._points.append((now, loss))
