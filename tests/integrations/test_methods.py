@@ -399,7 +399,7 @@ def test_a_trainer_goes_by_speed(method, tmp_path, monkeypatch):
         assert all_gathered(weights(trainer.model)) == [weights(trainer.model)] * 2
 
 
-@pytest.mark.parametrize(("method", "slow"), [("ashl", 1), ("adsp", 0)])
+@pytest.mark.parametrize(("method", "slow"), [("ashl", 1), ("adsp", 0), ("ashl", None)])
 def test_a_trainer_takes_batches_on_demand_and_resumes(method, slow, tmp_path, monkeypatch):
     """One rank stands still in its second step, until the other has taken all that it can."""
     monkeypatch.setattr("thinwire.loop.dealing._on_demand.OnDemand._step_time", lambda _: 99.0)
@@ -414,7 +414,9 @@ def test_a_trainer_takes_batches_on_demand_and_resumes(method, slow, tmp_path, m
             assert time.monotonic() < limit, "the other rank waits for this one"
             time.sleep(0.01)
 
-    settings = {"threshold": 1e-30} if method == "ashl" else {}
+    # Without a stall, the fine stage holds the ranks back as often as it can.
+    stage = {"threshold": 1e-30 if slow else 99.0, "bound": 0, "coarse": 1, "fine": 1}
+    settings = stage if method == "ashl" else {}
     for resume in (False, True):
         trainer = trainer_for(method, tmp_path, settings, logging_steps=1, max_steps=2 * STEPS)
         trainer.model.register_forward_hook(stall)

@@ -356,6 +356,7 @@ def test_steps_that_one_rank_skips_hold_nobody_up(method):
         ("self.steps += 1; writer.add_scalar('loss', loss, self.steps)", False),
         ("if i % 9 == 0: evaluate()", True),
         ("n += 1; maybe_save(n)", True),
+        ("y = next(unlabelled)", True),
         ("loss = f(x) + i / 9 * g(x); loss.backward()", True),
         ("if i == 99: group['lr'] /= 10", True),
         ("n += 1\n if n > 99: break", True),

@@ -83,6 +83,7 @@ class PacedTrainer:
         self._passes = trainer.args.gradient_accumulation_steps
         self._dealer = Dealer(loader.base_dataloader, hook.comm.rank, hook.comm.size)
         self._steps: OnDemand | ByRounds
+        self._peers: Peers | None = None
         if hook.method.num_servers:
             self._steps = OnDemand(hook.loops)
             self._peers = Peers(hook.loops, meets=False)
@@ -118,6 +119,8 @@ class PacedTrainer:
     def leave(self) -> None:
         """The training ends, maybe inside a round."""
         self._steps.leave()
+        if self._peers is not None:
+            self._peers.step_away()
 
     def _fetch(self, _: Any, epoch: Any, num_batches: int, device: torch.device) -> Any:
         if epoch is not self._epoch:

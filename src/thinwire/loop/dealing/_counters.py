@@ -97,7 +97,7 @@ def _uses(node: ast.AST, counts: set[str], is_timed: bool) -> Iterator[int]:
         is_timed |= _mentions(node.test, counts)
     elif isinstance(node, ast.Call):
         name = ast.unparse(node.func).rpartition(".")[2]
-        is_other = is_timed and name not in _STEPPING
+        is_other = name == "next" or (is_timed and name not in _STEPPING)  # an iterator counts too
         if name not in _REPORTING and (is_other or _mentions(node, counts)):
             yield node.lineno
     elif isinstance(node, ast.Raise | ast.Continue) and is_timed:

@@ -49,8 +49,8 @@ class Peers:
         self._notices = {rank: _Notice() for rank in range(comm.size) if rank != comm.rank}
         self._values: list[deque[Any]] = [deque() for _ in range(comm.size)]
         undo = patch_everywhere("torch.distributed", COLLECTIVES.split(), self._on_collective)
-        before_waiting.append(self._step_away)
-        loops[0].stops += [undo, lambda: before_waiting.remove(self._step_away)]
+        before_waiting.append(self.step_away)
+        loops[0].stops += [undo, lambda: before_waiting.remove(self.step_away)]
 
     def keep_near(self, lead: int) -> None:
         """Wait until no rank that can go on is more than `lead` steps behind. Blocks."""
@@ -80,7 +80,7 @@ class Peers:
                     return []
                 if not (patient or self._may_come(rank)):
                     return None
-                self._step_away()
+                self.step_away()
                 self._read(rank)
         return [values.popleft() for values in self._values]
 
@@ -106,11 +106,13 @@ class Peers:
         packet = packed([[self._loops[0].steps, self.collectives, self._has_left], values])
         for rank in self._notices:
             self._comm.post(rank, packet, _TAG)
-        self._step_away()
+        self.step_away()
 
-    def _step_away(self) -> None:
-        if self._loops[0].method.num_servers and self._away_at != self._loops[0].worker.steps:
-            self._away_at = self._loops[0].worker.steps
+    def step_away(self) -> None:
+        """Have the server hold no rank back for this one, until its next commit."""
+        first = self._loops[0]
+        if first.method.num_servers and not first.closed and self._away_at != first.worker.steps:
+            self._away_at = first.worker.steps
             for loop in self._loops:
                 step_away(loop.worker)
 
@@ -120,5 +122,5 @@ class Peers:
             self.on_collective()
             if self._meets and self._loops[0].method.follows_speed and not self._has_left:
                 self._announce()
-            self._step_away()
+            self.step_away()
         return plain(*args, **kwargs)
