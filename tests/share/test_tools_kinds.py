@@ -171,3 +171,45 @@ def test_fabric_in_mixed_precision_allows_passes_outside_its_backward(share):
         train_chunks(*fabric.setup(net, torch.optim.SGD(net.parameters(), 0.1)), fabric.backward)
     """
     share(CHUNKS, script).is_pythons(part=0.3, says="take alternating batches of Chunks")
+
+
+BUILDS_ITS_LOSS = """
+class Criterion:
+    __module__ = "json"  # a library's class
+    def __init__(self, limit=1e6):
+        self.settings, self.factor, self.limit = net.settings, 1.0, limit
+    def __call__(self, loss):
+        return self.factor * loss.clamp(max=self.limit)
+
+class Yolo(Detector):
+    def forward(self, *inputs):
+        if getattr(self, "criterion", None) is None:
+            self.criterion = Criterion()
+        return self.criterion(super().forward(*inputs))
+
+net = Yolo()
+net.settings = __import__("types").SimpleNamespace(folder=f"runs/{HOST}")
+"""
+
+
+def test_what_the_first_pass_builds_may_name_its_hosts_folder_until_it_is_replaced(share):
+    """As Ultralytics' loss does. The new limit changes no batch, so no check would show it."""
+    script = """
+        def after(call):
+            if call == 47:
+                net.criterion = Criterion(limit=1e5)
+        train(net, lambda call: 2, after)
+    """
+    share(BUILDS_ITS_LOSS, script).is_pythons(part=0.2, says="has changed criterion")
+
+
+def test_joiners_follow_the_schedule_inside_a_librarys_loss(share):
+    """As that of YOLO26."""
+    script = """
+        Criterion.__name__ = "E2ELoss"
+        def after(call):
+            if call % 10 == 9:
+                net.criterion.factor *= 0.9
+        train(net, lambda call: 2, after)
+    """
+    share(BUILDS_ITS_LOSS, script).is_pythons(part=0.3)

@@ -108,6 +108,7 @@ class Worker:
         self._after: list[torch.Tensor] = []  # those after the present task's pass
         self._outdated: dict[Path, None] = {}  # what has changed on the first host, unsent
         self._own_paths: set[Path] = set()  # which each host's pass makes or fills for itself
+        self._built: set[Path] = set()  # the objects that the first pass has built
         self._is_stale = True
         self._broken: Exception | None = None
         self._may_overlap: bool | None = None
@@ -326,7 +327,9 @@ class Worker:
         for path in self._outdated.keys() & {*changes.values, *changes.unsent}:
             del self._outdated[path]
         for path, unsent in changes.unsent.items():
-            if path not in self._own_paths and hide_if_outdated(self.state, path, unsent):
+            # Such an object may hold its host's folder or device, like one that is built earlier.
+            is_own = path in self._own_paths or (unsent.is_first and path in self._built)
+            if not is_own and hide_if_outdated(self.state, path, unsent):
                 self._outdated[path] = None
         if changes.values or changes.unsent or changes.blocks or changes.trained is not None:
             self.read_state()
@@ -392,7 +395,8 @@ class Worker:
         self.read_state()
         changes = before.changes(self.state)
         self._own_paths = {path for path, mark in changes.items() if isinstance(mark, Items)}
-        for path in self.state.identities.keys() - before.identities.keys():
+        self._built = self.state.identities.keys() - before.identities.keys()
+        for path in self._built:
             with log.tolerating("describing what the warm-up has made"):
                 if fingerprint_of(self.state.get(path)) is None:  # such as a kernel's handle
                     self._own_paths.add(path)

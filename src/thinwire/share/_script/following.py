@@ -70,10 +70,15 @@ _dtype_of = operator.attrgetter("dtype")
 
 @dataclass(frozen=True)
 class Unsent:
-    """What a joiner learns of a changed value that can't travel."""
+    """What a joiner learns of a changed value that can't travel.
+
+    Attributes:
+        is_first: See `History.is_first`.
+    """
 
     fingerprint: bytes | None
     is_true: bool
+    is_first: bool
 
 
 @dataclass
@@ -110,6 +115,7 @@ class History:
         self.last_trainer: int | None = None
         self._marks = state.marks
         self._identities = state.identities
+        self._first_identities = dict(state.identities)
         self._checked: set[Path] = set()
         self._revision = 0
 
@@ -134,8 +140,16 @@ class History:
         This calls for no check, since the next training pass may find all as it was.
         """
         paths = differences(self._marks, state.marks)
-        self.changed.update(dict.fromkeys(paths + _replaced(self._identities, state.identities)))
+        replaced = _replaced(self._identities, state.identities)
+        for path in replaced:
+            self._first_identities.setdefault(path, state.identities.get(path))
+        self.changed.update(dict.fromkeys(paths + replaced))
         return paths
+
+    def is_first(self, state: State, path: Path) -> bool:
+        """Whether a path has an object that is no function, and was never seen with another."""
+        is_object = path in state.identities and path not in state.marks
+        return is_object and state.identities[path] == self._first_identities.get(path)
 
     def travels(self, state: State, path: Path) -> bool:
         """Whether joiners get the first host's value."""
@@ -179,14 +193,15 @@ def _replaced(before: dict[Path, object], after: dict[Path, object]) -> list[Pat
     return [path for path in before | after if before.get(path) != after.get(path)]
 
 
-def _unsent(state: State, path: Path) -> Unsent:
+def _unsent(state: State, path: Path, is_first: bool = False) -> Unsent:
     value = original_of(state.get(path))
     if path[-1] == HOOKS:
         value = hooks_of(state.holder(path[:-1]))
     fingerprint = None
     with log.tolerating(f"describing {name_of(path)}"):  # which runs a library's own code
         fingerprint = fingerprint_of(value)
-    return Unsent(fingerprint, is_true=not isinstance(value, CONTAINERS) or bool(value))
+    is_true = not isinstance(value, CONTAINERS) or bool(value)
+    return Unsent(fingerprint, is_true, is_first)
 
 
 def _is_bookkeeping(path: Path) -> bool:
@@ -332,7 +347,7 @@ class Follower:
             is_unmarked = path[-1] == HOOKS or (mark is Absent and state.get(path) is not Absent)
             if is_unmarked or not history.travels(state, path):
                 if path in history.changed and path[:2] not in _TRAINERS_LOGS:
-                    changes.unsent[path] = _unsent(state, path)
+                    changes.unsent[path] = _unsent(state, path, history.is_first(state, path))
                 continue
             value: Any = mark if isinstance(mark, Consumable) else state.objects.get(path, mark)
             # A tensor with a history is left from the last pass, as weight norm's weight is.

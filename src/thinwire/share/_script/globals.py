@@ -70,7 +70,8 @@ def holds_settings(cls: type) -> bool:
     return (
         issubclass(cls, argparse.Namespace | types.SimpleNamespace)
         or dataclasses.is_dataclass(cls)
-        or cls.__name__.endswith("Config")
+        # A loss may have a schedule: YOLO26 shifts the weights of its two terms in each epoch.
+        or cls.__name__.endswith(("Config", "Loss"))
         or is_of_script(cls.__module__)
     )
 
