@@ -213,3 +213,8 @@ def test_joiners_follow_the_schedule_inside_a_librarys_loss(share):
         train(net, lambda call: 2, after)
     """
     share(BUILDS_ITS_LOSS, script).is_pythons(part=0.3)
+
+
+def test_the_joiner_works_again_after_the_first_host_was_timed_alone(share):
+    """A timing that fell into a shared window didn't count, and so came again in each window."""
+    share("train(Detector(), lambda call: 2, calls=100)").is_pythons(part=0.4)

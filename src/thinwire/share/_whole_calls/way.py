@@ -205,6 +205,9 @@ class WholeCalls:
         strategy = CallInTurn(
             workload, self._profile, self._owed, call.model, call.inputs, assign, pause
         )
+        if not (is_delayed or self.loop.position):
+            # Its time may call for timing the first host alone, which no call in a round can do.
+            self._rounds.end()
         forward = self._stopwatch(device)
         self._is_computing = True
         try:
@@ -266,10 +269,7 @@ class WholeCalls:
         rounds = self._rounds
         if assignment is None:
             self._planner.forget()
-        if rounds.is_open and is_delayed:
-            if assignment is None or (is_remote and rounds.count > 1):
-                rounds.end()
-        elif not self.loop.position:
+        if is_delayed and (assignment is None or (is_remote and rounds.count > 1)):
             rounds.end()
         if is_remote or (assignment and assignment.waits):
             rounds.begin(start)
