@@ -1,13 +1,15 @@
 """What thinwire does with models on an accelerator: parity with the CPU, selection, whole steps.
 
-    python benchmarks/accelerator.py [--json FILE]
+    python benchmarks/accelerator.py [--json FILE] [--small]
         [--share-only|--bench-only|--checks-only|--frameworks-only|--assumptions-only]
 
 Runs on any machine in about ten minutes or less. Without an accelerator it goes through the same
-parts on the CPU, with small models, and says what that leaves unchecked.
+parts on the CPU, with small models, and says what that leaves unchecked. `--small` takes the
+smallest sizes on any device, so its times mean little.
 
 1. Parity: 13 methods train a small model on the device and on the CPU, two processes. Where the
-   device rounds differently, the difference is held to 1e-4 of the largest parameter. Then what
+   device rounds differently, the difference is held to 1e-4 of the largest parameter. QSGD
+   draws other random numbers there, so it must be as far from SSGD as it is on the CPU. Then what
    only a card can show, each against plain torch: Inductor on odd sizes, cuDNN's RNNs,
    channels_last, float16, a default device, DDP on a side stream; and how much memory is pinned.
 2. Selection: adding a gradient of 25M and 125M to the memory and taking the 0.1 % largest out,
@@ -20,10 +22,7 @@ parts on the CPU, with small models, and says what that leaves unchecked.
 5. Frameworks: Transformers' Trainer and Lightning, each with plain DDP and with two methods. It
    compares their models, and the card's peak memory in the steps and while a checkpoint is written.
 6. A split model's gradients beside the whole model's: exact, in float16, and with 4 bits at a cut.
-7. `thinwire share`: its codecs on the card, and a plain loop and a Trainer in 32 and 4 bits. They
-   must end with the weights of `python`, and the first host may need 5 % more of the card, beside
-   the copies of the trained weights that it keeps there while the card has room. One loop also
-   runs with `--devices`, through shared memory.
+7. The checks of `thinwire doctor --share`, on a GPU with a larger model.
 8. What the tests' simulated card assumes: which calls wait, the order of copies, page-locked
    shared memory, rounding, autocast, fatal assertions, and the costs. It prints a block for a bug
    report.
@@ -43,27 +42,30 @@ import statistics
 import time
 import warnings
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.benchmark import Timer
 
 import thinwire as tw
 from devices._accelerator_assumptions import print_assumptions
 from devices._accelerator_frameworks import print_frameworks
-from devices._accelerator_share import print_share
 from devices._accelerator_split import print_split
 from thinwire import bench
 from thinwire._base.allocator import keep_freed_memory
+from thinwire._base.observing import one_line
 from thinwire._base.printing import page
+from thinwire.api._doctor.checks import check_share
 from thinwire.bench.operations import matmul
 from thinwire.bench.render import card_report
 from thinwire.compress import accumulate_and_select, num_kept
 from thinwire.energy.device import DeviceMeter
+from thinwire.methods.harm import SettingsWarning
 from thinwire.testing.processes import run_processes
 from thinwire.wire.staging import to_host
 
@@ -94,6 +96,7 @@ WAYS: dict[str, dict[str, Any]] = {
 }
 SIZES = {"25M": (512, 8), "125M": (1024, 10)}
 SMALL_SIZES = {"0.4M": (64, 8), "2M": (128, 10)}
+SMALLEST_SIZES = {"10k": (16, 3)}
 ROUNDS = 7
 STEP_BUDGET = 35.0
 """Seconds after which no further round of a model begins."""
@@ -139,16 +142,27 @@ def trained(rank: int, method: str, device: torch.device) -> torch.Tensor:
 
 
 def parity(rank: int, size: int) -> dict[str, Any]:
-    """By method: the largest difference to the CPU, relative to the largest parameter; and the
-    parameters' sum, which is to be equal on both ranks."""
+    """By method: the largest difference to the CPU, relative to the largest parameter; the verdict;
+    and the parameters' sum, which is to be equal on both ranks."""
+    warnings.simplefilter("ignore", SettingsWarning)  # of too few steps
     found = {}
     for method in PARITY:
         on_cpu, on_device = (
             trained(rank, method, device) for device in (torch.device("cpu"), device_of(rank))
         )
         difference = float((on_device - on_cpu).abs().max() / on_cpu.abs().max())
-        found[method] = [difference, float(on_device.double().sum())]
+        verdict = "ok" if difference <= 1e-4 else "TOO LARGE"
+        if method == "qsgd":
+            verdict = noise_verdict(on_device, on_cpu, trained(rank, "ssgd", torch.device("cpu")))
+        found[method] = [difference, verdict, float(on_device.double().sum())]
     return found
+
+
+def noise_verdict(on_device: torch.Tensor, on_cpu: torch.Tensor, exact: torch.Tensor) -> str:
+    """For a method that rounds at random. Over 100,000 parameters, its noise has a steady size."""
+    ratio = float(on_device.dist(exact) / on_cpu.dist(exact))
+    verdict = "ok" if abs(ratio - 1) <= 0.05 else "DIFFERS"
+    return f"{verdict} (its random rounding has {ratio:.3f} x the CPU's noise)"
 
 
 class Recurrent(nn.LSTM):
@@ -207,7 +221,7 @@ def trained_in(case: str, device: torch.device, ours: bool) -> tuple[torch.Tenso
             stack.enter_context(tw.ddp_hook(call, method="ssgd", optimizer=optimizer))
         elif ours:
             stack.enter_context(tw.distribute(model, optimizer, method="ddp"))
-        if ours and case == "compiled":
+        if case == "compiled":
             call = torch.compile(model, backend="eager" if device.type == "cpu" else "inductor")
         times = [timed(lambda number=number: step(number), device) for number in range(8)]
     params = torch.cat([p.detach().cpu().reshape(-1) for p in model.parameters()])
@@ -223,7 +237,12 @@ def card_checks(rank: int, size: int) -> dict[str, str]:
     warnings.filterwarnings("error", "RNN module weights are not part of single")
     for case in CASES:
         try:
-            (plain, alone), (ours, took) = (trained_in(case, device, way) for way in (False, True))
+            plain, alone = trained_in(case, device, ours=False)
+        except Exception as error:  # as Inductor does without Triton
+            found[case] = f"NOT checked, since it fails in plain torch: {one_line(error)}"
+            continue
+        try:
+            ours, took = trained_in(case, device, ours=True)
         except Exception as error:
             found[case] = f"FAILED: {error!r}"
             continue
@@ -309,6 +328,7 @@ def steps(
     device = device_of(rank)
     if device.type == "cuda":
         torch.cuda.set_device(device)
+    warnings.simplefilter("ignore", SettingsWarning)
     dist.init_process_group(group)
     calls = {way: way_to_step(way, shape, device) for way in ways}
     for call in calls.values():
@@ -332,37 +352,45 @@ def steps(
 # 4. Meters and bench.
 
 
-def products(side: int, device: torch.device) -> dict[str, list[float]]:
+def products(side: int, device: torch.device, seconds: float) -> dict[str, list[float]]:
     """Seconds of a matrix product in each round, by who times it."""
+    # Its import starts CUDA, after which the ranks of part 5 could no longer choose their GPUs.
+    from torch.utils.benchmark import Timer
+
     mode, meter, work = bench.Mode(), DeviceMeter(device), matmul(str(side), side, side, side)
     operands = {name: torch.randn(side, side, device=device) for name in "ab"}
     timer = Timer("a @ b", globals=operands, num_threads=torch.get_num_threads())
     times: dict[str, list[float]] = {"torch's Timer": [], "thinwire": []}
     for _ in range(ROUNDS):
-        times["thinwire"].append(bench.measure(work, device, mode, 0.5, meter).time)
+        times["thinwire"].append(bench.measure(work, device, mode, seconds, meter).time)
         with mode.in_force():
-            times["torch's Timer"].append(timer.blocked_autorange(min_run_time=0.5).median)
+            times["torch's Timer"].append(timer.blocked_autorange(min_run_time=seconds).median)
     return times
 
 
-def meters_and_bench(device: torch.device) -> dict[str, Any]:
+def meters_and_bench(device: torch.device, is_small: bool) -> dict[str, Any]:
     """Measure and print part 4."""
     print("4. Meters and thinwire bench:", flush=True)
     keep_freed_memory()
     side, seconds = (2048, 0.5) if device.type == "cpu" else (8192, 2.0)
-    chosen = bench.works(device, f"matmul {side},copy,ResNet")
-    chosen += [matmul(str(n), n, n, n) for n in (64, 1024)]
+    if is_small:
+        side, seconds = 128, 0.02
+    chosen = [] if is_small else bench.works(device, f"matmul {side},copy,ResNet")
+    middle = min(side, 1024)
+    chosen += [matmul(str(n), n, n, n) for n in (64, middle)]
     card = bench.run_list(chosen, device, bench.modes_of(device), seconds, DeviceMeter(device))
     page().print(card_report(card))
     small, large = card.rows[len(chosen) - 2 : len(chosen)]
-    print(f" matmul 1024 reaches {large.rate / small.rate:.1f} x the FLOP/s of matmul 64")
+    print(f" matmul {middle} reaches {large.rate / small.rate:.1f} x the FLOP/s of matmul 64")
     busy = card.rows[0].watts
-    if busy and card.idle_watts:
+    if is_small:
+        print(" NOT checked with so little work: the meter")
+    elif busy and card.idle_watts:
         good = "ok" if busy > card.idle_watts else "NO MORE AT WORK: is it another device's meter?"
         print(f" {card.idle_watts:.0f} W at rest, {busy:.0f} W at work: {good}")
     else:
         print(" NOT checked without a sensor: the meter")
-    times = products(side, device)
+    times = products(side, device, min(seconds, 0.5))
     print(f" matmul {side}", *told(times, "torch's Timer"), sep="\n", flush=True)
     return {"card": json.loads(card.to_json()), f"matmul {side}": times}
 
@@ -392,26 +420,26 @@ def two_ranks(program: Callable[..., Any], *args: Any) -> list[Any]:
     return results
 
 
-def training(device: torch.device, cards: int, group: str) -> dict[str, Any]:
+def training(device: torch.device, cards: int, group: str, is_small: bool) -> dict[str, Any]:
     """Measure and print parts 1 to 3."""
-    real = device.type != "cpu"
+    is_large = device.type != "cpu" and not is_small
+    sizes = SMALLEST_SIZES if is_small else SMALL_SIZES
     found: dict[str, Any] = {}
     first, second = two_ranks(parity)
     found["parity"] = {method: first[method][0] for method in PARITY}
     print("1. Largest difference to the CPU after 5 steps, relative:")
-    for method, (difference, total) in first.items():
-        agree = "ranks agree" if total == second[method][1] else "RANKS DIFFER"
-        good = "ok" if difference <= 1e-4 else "TOO LARGE"
+    for method, (difference, good, total) in first.items():
+        agree = "ranks agree" if total == second[method][2] else "RANKS DIFFER"
         print(f"  {method:<14}{difference:.1e} {good}, {agree}", flush=True)
     found |= print_checks()
 
     print("2. Selection of 0.1 %:")
-    for numel in (25_000_000, 125_000_000) if real else (1_000_000,):
+    for numel in (25_000_000, 125_000_000) if is_large else (1_000_000,):
         times = found[f"selection of {numel}"] = selection(numel, device)
         print(f" {numel / 1e6:.0f}M elements", *told(times, "torch.topk"), sep="\n", flush=True)
 
     print(f"3. A step, two processes, DDP over {group}:")
-    for size, shape in (SIZES if real else SMALL_SIZES).items():
+    for size, shape in (SIZES if is_large else sizes).items():
         baseline, *others = WAYS
         # In two groups: the card would not hold all models of both ranks at once.
         for name, ways in (("step", others[:4]), ("local step", others[4:])):
@@ -427,6 +455,7 @@ def main() -> None:
     """Measure, print, and save if asked."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
     parser.add_argument("--json", type=Path, help="write all times here")
+    parser.add_argument("--small", action="store_true", help="the smallest sizes of each part")
     only = parser.add_mutually_exclusive_group()
     only.add_argument("--checks-only", action="store_true", help="the checks against plain torch")
     only.add_argument("--bench-only", action="store_true", help="part 4 alone")
@@ -444,21 +473,24 @@ def main() -> None:
         print("NOT checked without one: everything about its speed, its rounding and its streams")
     found: dict[str, Any] = {"device": name, "cards": cards, "group": group}
 
+    is_large = real and not args.small
     everything = not any(value for name, value in vars(args).items() if name.endswith("_only"))
     if everything:
-        found |= training(device, cards, group)
+        found |= training(device, cards, group, args.small)
     if args.checks_only:
         found |= print_checks()
     if everything or args.bench_only:
-        found |= meters_and_bench(device)
+        found |= meters_and_bench(device, args.small)
     if everything or args.frameworks_only:
-        found |= print_frameworks(cards * (device.type == "cuda"), group)
+        found |= print_frameworks(cards * (device.type == "cuda"), group, is_large)
     if everything or args.checks_only:
         found |= print_split()
     if everything or args.share_only:
-        found |= print_share(device)
+        print("7. thinwire doctor --share:")
+        checks = check_share(partial(print, flush=True), width=768 if is_large else 32)
+        found["share"] = msgspec.to_builtins(checks.verdicts)
     if everything or args.assumptions_only:
-        found |= print_assumptions(device)
+        found |= print_assumptions(device, is_large)
     print(f"took {time.perf_counter() - began:.0f} s")
     if args.json:
         args.json.write_text(json.dumps(found, indent=2) + "\n")

@@ -24,7 +24,7 @@ from thinwire.share._memory import copies, heap
 from thinwire.share._transport import codec
 from thinwire.testing.processes import run_processes
 
-sys.path.append(str(Path(__file__).parents[2] / "tests/helpers"))
+sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/helpers"))
 from simulated_costs import MODELS, RTX_4090
 
 AGREES = "as simulated"
@@ -183,7 +183,7 @@ def shared_memory(card: Card) -> Iterator[Row]:
     torch.zeros_like(x)  # which would take the memory of that sum, if it were free
     copy.wait()
     is_whole = torch.equal(upload(), x + 1)
-    yield "side streams wait for their values", _verdict(is_whole, "OTHER VALUES HAVE ARRIVED")
+    yield "side streams wait for their values", AGREES if is_whole else "FAILED: others arrived"
     torch.accelerator.synchronize()
     copies.release_arrived()
 
@@ -286,10 +286,14 @@ def verdicts(card: Card, parts: tuple[Callable[[Card], Iterator[Row]], ...]) -> 
     return rows
 
 
-def _in_own_process(rank: int, size: int, device: torch.device, parts: Any) -> dict[str, str]:
+def _in_own_process(
+    rank: int, size: int, device: torch.device, parts: Any, side: int
+) -> dict[str, str]:
+    if device.type == "cuda":  # a kernel that leaves the GPU's memory and cores to the others
+        return verdicts(Card(device, lambda: torch.cuda._sleep(100_000_000), side=side), parts)
     x = torch.ones(4096, 4096, device=device)
     repeats = max(1, round(0.05 / Card(device, lambda: None).seconds(lambda: x @ x)))
-    return verdicts(Card(device, lambda: [(x @ x).shape for _ in range(repeats)]), parts)
+    return verdicts(Card(device, lambda: [(x @ x).shape for _ in range(repeats)], side=side), parts)
 
 
 def report(device: torch.device, rows: dict[str, str]) -> str:
@@ -302,7 +306,7 @@ def report(device: torch.device, rows: dict[str, str]) -> str:
     return "\n".join(["```text", f"{name}, {platform.platform()}", versions, *lines, "```"])
 
 
-def print_assumptions(device: torch.device) -> dict[str, Any]:
+def print_assumptions(device: torch.device, is_large: bool = True) -> dict[str, Any]:
     """Measure and print part 8."""
     print("8. This card beside the simulated one of the tests:", flush=True)
     if device.type == "cpu":
@@ -310,9 +314,11 @@ def print_assumptions(device: torch.device) -> dict[str, Any]:
         return {}
     print("  One check breaks an assertion on purpose, so the card's driver may print an error.")
     rows = {}
+    side = 4096 if is_large else 128
     for parts in (PARTS, (capture,)):
-        (result,) = run_processes(_in_own_process, 1, device, parts, deadline=170)
+        (result,) = run_processes(_in_own_process, 1, device, parts, side, deadline=170)
         rows |= result if isinstance(result, dict) else {"its process": f"FAILED: {result!r}"}
+    print("  DIFFERS means that the tests assume something else, and not that a result is wrong.")
     print("  Please put this block into a bug report, above all if a line says DIFFERS or FAILED:")
     print(report(device, rows), flush=True)
     return {"assumptions": rows}

@@ -214,7 +214,7 @@ def faults(method: str, ours: dict[str, Any], plain: dict[str, Any], other: dict
     return ", ".join(text for text, holds in found.items() if holds) or "ok"
 
 
-def print_frameworks(cards: int, group: str) -> dict[str, Any]:
+def print_frameworks(cards: int, group: str, is_large: bool = True) -> dict[str, Any]:
     """Measure and print part 5. `cards` counts CUDA's, and `group` is the backend for DDP."""
     print("5. Frameworks with AdamW, in bytes a parameter on rank 0:", flush=True)
     if not all(map(importlib.util.find_spec, ("transformers", "accelerate", "lightning"))):
@@ -227,7 +227,7 @@ def print_frameworks(cards: int, group: str) -> dict[str, Any]:
         for rank in range(2)
     ]
     with tempfile.TemporaryDirectory() as folder:
-        width = 1536 if cards else 128
+        width = 1536 if cards and is_large else 128
         first, second = run_processes(host, 2, group, width, folder, env_of=env_of, deadline=400)
     if not isinstance(first, dict) or not isinstance(second, dict):
         raise SystemExit(f"the frameworks failed: {first!r}, {second!r}")

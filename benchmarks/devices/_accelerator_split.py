@@ -61,11 +61,11 @@ def errors_of(
 
 
 def rank_program(rank: int, size: int, folder: str) -> dict[str, float]:
-    from thinwire.split._machines import own_device
-    from thinwire.split._ranks import leave
+    from thinwire.split._cards import own_device
+    from thinwire.split._ranks import leave, own_channel
 
     os.environ["LOCAL_RANK"] = str(rank)
-    found = errors_of(folder, own_device(None))
+    found = errors_of(folder, own_device(own_channel(600, None), None))
     leave()
     return found
 

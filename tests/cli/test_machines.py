@@ -20,7 +20,8 @@ def test_a_machine_alone_is_examined_and_written(thinwire, tmp_path):
     code, out, err = thinwire("doctor", "--task", MOONS, "--json", "seen.json")
     kept = json.loads((tmp_path / "seen.json").read_text())
     assert code == kept["exit_code"], out + err
-    assert out.startswith("versions: thinwire ")
+    assert out.startswith("for thinwire share:\n  thinwire ")
+    assert "\nversions: thinwire " in out
     assert f"rank 0: {kept['ranks'][0]['hostname']}, " in out
 
 
@@ -43,6 +44,8 @@ def test_what_must_be_fixed_is_exit_code_1(thinwire, monkeypatch):
         (["doctor", "--model", "a:b", "--task", MOONS], "--task has no effect"),
         (["doctor", "--json", "absent/seen.json"], "--json"),
         (["doctor", "--batch", "0"], "--batch"),
+        (["doctor", "--share", "--batch", "8"], "takes only --json"),
+        (["doctor", "--share", "--processes", "2"], "takes only --json"),
         (["launch", "absent.toml", "train.py"], "absent.toml: cannot be read"),
         (["launch", "hosts.toml"], "Missing argument 'SCRIPT'"),
         (["launch", "hosts.toml", "-m"], "Missing argument 'SCRIPT'"),

@@ -50,10 +50,21 @@ def doctor(
         Path | None,
         typer.Option("--json", metavar="FILE", help="Also write the results to this JSON file."),
     ] = None,
+    share: Annotated[
+        bool,
+        typer.Option(
+            "--share",
+            help="Train a small model in each way of `share` on this PC's devices, and compare its "
+            "weights and peak memory with those under python. It takes a few minutes, and prints "
+            "a block for a bug report.",
+        ),
+    ] = False,
 ) -> int:
     """Check machines and network before a run, and say what to fix.
 
         thinwire doctor
+
+        thinwire doctor --share
 
         thinwire doctor --processes 4
 
@@ -66,27 +77,25 @@ def doctor(
     if model and task != "digits":
         raise InputError("--task has no effect with --model, which is timed instead")
     check_file("--json", json_)
+    from thinwire.api._doctor.command import examine_machines, examine_share
     from thinwire.api.machines import run_in_processes
-    from thinwire.measure import doctor as doctors
+    from thinwire.measure.doctor import Request
 
+    request = Request(
+        task=task,
+        model=model,
+        data=data,
+        batch=batch,
+        interface=interface or None,
+        deadline=deadline,
+    )
+    if share:
+        if processes or request != Request():
+            raise InputError("--share trains its own model on this PC, so it takes only --json")
+        return examine_share(json_)
     if (code := run_in_processes(processes, sys.argv[1:])) is not None:
         return code
-    examination = doctors.examine(
-        doctors.Request(
-            task=task,
-            model=model,
-            data=data,
-            batch=batch,
-            interface=interface or None,
-            deadline=deadline,
-        )
-    )
-    if examination is None:
-        return _exit(0)
-    doctors.show(examination)
-    if json_ is not None:
-        doctors.write_json(examination, json_)
-    return _exit(examination.exit_code)
+    return _exit(examine_machines(request, json_))
 
 
 def probe(

@@ -1,0 +1,39 @@
+"""The two forms of `thinwire doctor`. Each prints its results, and returns the exit code."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from thinwire._base.printing import page
+from thinwire.api._doctor.needs import examine_needs
+from thinwire.errors import InputError
+from thinwire.measure import doctor
+from thinwire.measure.output import print_line, save_json
+
+
+def examine_machines(request: doctor.Request, json: Path | None) -> int:
+    """Survey all ranks. A PC by itself begins with what `share` needs. Blocks."""
+    examination = doctor.examine(request)
+    if examination is None:
+        return 0
+    if examination.size == 1:
+        lines, findings = examine_needs(request.interface)
+        print_line(page(), "\n".join([*lines, ""]))
+        examination.findings += findings
+    doctor.show(examination)
+    if json is not None:
+        doctor.write_json(examination, json)
+    return examination.exit_code
+
+
+def examine_share(json: Path | None) -> int:
+    """Train in each way of `share`. Blocks."""
+    if os.environ.get("WORLD_SIZE", "1") != "1":
+        raise InputError("--share checks one PC, so start it without torchrun or launch")
+    from thinwire.api._doctor.checks import check_share
+
+    checks = check_share(lambda text: print(text, flush=True))
+    if json is not None:
+        save_json(checks, json, exit_code=checks.exit_code)
+    return checks.exit_code
