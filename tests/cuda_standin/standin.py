@@ -37,8 +37,8 @@ HEADERS = (
     "triton/backends/nvidia/include",
     "torch/include",
 )
-FLAGS = ("-std=c++20", "-fPIC", "-fvisibility-inlines-hidden", "-DNDEBUG", "-w")
-DRIVER = ("runtime", "libraries", "nccl")
+FLAGS = ("-std=c++20", "-fPIC", "-fvisibility-inlines-hidden", "-DNDEBUG", "-Wall")
+DRIVER = ("devices", "memory", "streams", "launches", "libraries", "nccl")
 OPERATORS = ("kernels", "formulas")
 
 
