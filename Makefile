@@ -69,7 +69,7 @@ test-rest: $(READY) ## only what test-all runs beyond test and test-cuda
 	$(SUITE) -m second_tier $(ARGS)
 
 test-cuda: $(READY) ## the tests marked device: on real GPUs if there are some, else on tests/cuda_standin
-	$(PYTEST) -n 2 --dist loadfile -r fEs -m device $(DEVICE_TESTS) $(ARGS)
+	$(PYTEST) -r fEs -m device $(DEVICE_TESTS) $(ARGS)
 
 test-share: $(READY) ## only the tests of share, join and demo; ARGS="-k devices" chooses among them
 	$(PYTEST) $(SHARED) -r fEs tests/share tests/hosts $(ARGS)

@@ -63,6 +63,7 @@ def test_wheel_sdist_and_git_url_install_every_file_and_the_command(tmp_path: Pa
     shutil.copytree(HOUSE / "src", source / "src", ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "README.md", "LICENSE", ".gitignore"):
         shutil.copy(HOUSE / name, source)
+    shutil.copytree(HOUSE / "tests/cuda_standin", source / "tests/cuda_standin")
     for words in ("init", "add .", "-c user.name=test -c user.email=test commit -m test"):
         run(source, "git", *words.split())
     run(source, sys.executable, "-m", "hatchling", "build")
@@ -71,6 +72,7 @@ def test_wheel_sdist_and_git_url_install_every_file_and_the_command(tmp_path: Pa
         run(tmp_path, sys.executable, "-m", "pip", "install", *OFFLINE, "--target", name, origin)
         assert sizes(tmp_path / name / "thinwire") == sizes(source / "src/thinwire"), name
         assert (tmp_path / name / "bin/thinwire").exists(), name
+        assert not list((tmp_path / name).rglob("standin.*")), name
     plan = ("plan", "office", "--model", "resnet50", "--no-simulate")
     assert "gtopk" in run(tmp_path / "wheel", sys.executable, "bin/thinwire", *plan)
 

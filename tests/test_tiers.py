@@ -1,4 +1,4 @@
-"""`make test` and `make test-rest` divide the suite, and the first meets every package."""
+"""`make test`, `test-cuda` and `test-rest` divide the suite, and the first meets every package."""
 
 import itertools
 import re
@@ -11,6 +11,7 @@ from unittest.mock import Mock
 
 import grids
 import pytest
+import standin
 
 import tiers
 
@@ -101,9 +102,22 @@ def test_the_two_tiers_have_each_test_once():
     assert sorted(first + rest) == sorted(collect())
 
 
+def test_the_cuda_tier_has_all_tests_that_the_other_two_leave_out(suite):
+    words = arguments_of("test-cuda")
+    assert words[words.index("-m") + 1] == "device"
+    files = {test.name.partition("::")[0] for test in suite if test.needs_cuda}
+    assert files
+    assert files <= set(words)
+
+
+def test_the_standin_is_made_for_the_pinned_torch():
+    """Otherwise a new pin would make the whole CUDA tier skip in CI."""
+    assert f"\ntorch=={standin.TORCH}." in (HOUSE / "requirements.txt").read_text()
+
+
 def test_continuous_integration_runs_each_tier_once():
     targets = re.findall(r"^(?:exec )?make (test\S*)", (HOUSE / ".ci/run").read_text(), re.M)
-    assert targets == ["test", "test-rest"]
+    assert targets == ["test", "test-cuda", "test-rest"]
 
 
 @pytest.mark.parametrize(

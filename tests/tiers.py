@@ -22,6 +22,7 @@ class Collected(NamedTuple):
     name: str
     is_fast: bool
     is_first: bool
+    needs_cuda: bool
 
 
 COLLECTED = pytest.StashKey[list[Collected]]()
@@ -48,9 +49,10 @@ def mark_second_tier(config: pytest.Config, items: list[pytest.Item]) -> None:
             raise pytest.UsageError(f"{item.nodeid}: mark it slow, and leave the tier to {LIST}")
         is_fast = not marks & {"slow", "distributed", "device"}
         is_first = is_fast or any(covers(entry, item.nodeid) for entry in entries)
-        if not is_first and "device" not in marks:
+        needs_cuda = "device" in marks
+        if not is_first and not needs_cuda:
             item.add_marker(pytest.mark.second_tier)
-        config.stash[COLLECTED].append(Collected(item.nodeid, is_fast, is_first))
+        config.stash[COLLECTED].append(Collected(item.nodeid, is_fast, is_first, needs_cuda))
 
 
 def thin_out_grids(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -204,6 +204,7 @@ def test_a_destroyed_group_leaves_no_thread_and_the_next_is_chosen_anew(size):
 def on_a_card(rank, size):
     """Copies to the host arrive late, and futures complete on their own threads, as with CUDA."""
     card = simulate_card()
+    os.environ["PYTORCH_DDP_USE_SIDE_STREAM"] = "0"  # DDP takes only streams of torch's own
     work._THREAD_SAFE = (card.device.type,)
     dist.init_process_group("nccl")
     model, inputs = (

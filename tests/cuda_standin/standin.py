@@ -9,6 +9,7 @@ to interpret Triton's kernels.
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import functools
 import hashlib
@@ -19,9 +20,10 @@ import runpy
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 HERE = Path(__file__).parent
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "thinwire-cuda-standin")
@@ -59,24 +61,41 @@ def counts() -> Counts:
     return Counts(*map(count, range(len(Counts._fields))))
 
 
+@contextlib.contextmanager
+def paused(stream: Any) -> Iterator[None]:
+    """What the block queues on this `torch.cuda.Stream` runs only after the block."""
+    process = ctypes.CDLL(None)
+    process.malloc.restype = ctypes.c_void_p
+    semaphore = ctypes.c_void_p(process.malloc(64))  # never freed: the stream may read it later
+    process.sem_init(semaphore, 0, 0)
+    process.cudaLaunchHostFunc(ctypes.c_void_p(stream.cuda_stream), process.sem_wait, semaphore)
+    try:
+        yield
+    finally:
+        process.sem_post(semaphore)
+
+
 def interpret_triton() -> None:
-    """On the stand-in, run Triton's kernels in its interpreter. Call it before they are defined."""
+    """On the stand-in, let Triton's interpreter run TRL's kernels, unseen by torch's modes."""
     if not hasattr(ctypes.CDLL(None), "standin_count"):
         return
-    os.environ["TRITON_INTERPRET"] = "1"
     import torch
     import triton.language as tl
     from triton.language.extra import libdevice
-    from triton.runtime.interpreter import GridExecutor
+    from triton.runtime import interpreter
 
-    plain = GridExecutor.__call__
+    if hasattr(interpreter._patch_lang, "cache_clear"):
+        return
+    plain = interpreter.GridExecutor.__call__
+    # Each call within a kernel would patch the whole language again. Once a launch is enough.
+    interpreter._patch_lang = functools.cache(interpreter._patch_lang)
 
     def launch(*args, **kwargs):
-        # On a GPU, torch's modes see nothing of what such a kernel does.
+        interpreter._patch_lang.cache_clear()
         with torch._C.DisableTorchFunction(), torch._C._DisableTorchDispatch(), torch.no_grad():
             return plain(*args, **kwargs)
 
-    GridExecutor.__call__ = launch
+    interpreter.GridExecutor.__call__ = launch
     libdevice.expm1 = lambda x: tl.exp(x) - 1  # TRL needs it, and the interpreter has no libdevice
 
 
@@ -103,6 +122,7 @@ def variables() -> dict[str, str]:
         "LD_PRELOAD": _prepended("LD_PRELOAD", folder / "libcuda.so.1"),
         "LD_LIBRARY_PATH": _prepended("LD_LIBRARY_PATH", folder),
         "PYTORCH_KERNEL_CACHE_PATH": str(CACHE),
+        "TRITON_INTERPRET": "1",
         # Each of these three would bring kernels for which nothing computes the values.
         "TORCH_CUDNN_V8_API_DISABLED": "1",
         "TORCH_DISABLE_NATIVE_JIT": "1",

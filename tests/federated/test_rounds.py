@@ -418,4 +418,4 @@ def on_both_devices(rank, size):
 @pytest.mark.distributed
 @pytest.mark.skipif(torch.__version__ < "2.14", reason="the simulated accelerator needs 2.14")
 def test_an_accelerator_gives_the_same_model():
-    run_processes(on_both_devices, 1)
+    assert run_processes(on_both_devices, 1) == [None]

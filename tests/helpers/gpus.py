@@ -49,6 +49,19 @@ def variables_for(mark: pytest.Mark) -> dict[str, str]:
     return standin.variables() | {"STANDIN_GPUS": models or ",".join(["4090"] * count)}
 
 
+def become_host(rank: int) -> None:
+    """In a test's program, before CUDA starts: be a PC of its own, with one of the test's GPUs."""
+    os.environ.update(LOCAL_RANK="0", LOCAL_WORLD_SIZE="1", GROUP_RANK=str(rank))
+    os.environ["CUDA_VISIBLE_DEVICES"] = visible_gpus()[rank]
+
+
+def visible_gpus() -> list[str]:
+    """The present test's GPUs, as words for CUDA_VISIBLE_DEVICES."""
+    if visible := os.environ.get("CUDA_VISIBLE_DEVICES"):
+        return visible.split(",")
+    return [str(index) for index, _ in enumerate(os.environ["STANDIN_GPUS"].split(","))]
+
+
 _LENT = pytest.StashKey[contextlib.ExitStack]()
 
 
@@ -86,10 +99,12 @@ def _gpu_labs() -> Iterator[dict]:
 
 
 _FRAMEWORKS = """
+import importlib.util
 from warm import without_starting_cuda
 with without_starting_cuda():
     from transformers import LlamaForCausalLM, Trainer
-    import lightning
+    if importlib.util.find_spec("lightning"):
+        import lightning
 """
 
 
@@ -115,9 +130,7 @@ def gpu_share(request: pytest.FixtureRequest, _gpu_labs: dict, tmp_path: Path) -
             _gpu_labs[kind] = Lab(setup)
 
     def run(*texts, visible=None, folder=tmp_path, **settings):
-        models = os.environ.get("STANDIN_GPUS")
-        gpus = (models or os.environ["CUDA_VISIBLE_DEVICES"]).split(",")
-        gpus = list(map(str, range(len(gpus)))) if models else gpus
+        gpus = visible_gpus()
         variables = {}
         for position, host in enumerate(["first", *JOINERS]):
             indices = (visible or {}).get(host, str(position % len(gpus)))

@@ -23,8 +23,8 @@ as after an assertion in a CUDA kernel. It has its own random generator and can 
 device. A process computes on one accelerator, whose index is 0. Nothing is compiled for it, and a
 captured graph can't be replayed.
 
-It is made for the process, for good: call it in one that was started for the test. DDP and the
-frameworks need `simulated_card.py`, which builds on this.
+It is made for the process, for good: call it in one that was started for the test. A Trainer
+needs `simulated_card.py`, which builds on this.
 """
 
 from __future__ import annotations
@@ -267,12 +267,6 @@ class SimulatedAccelerator:
         """Memory of the host, which is given up, as memory of the device."""
         return self._move(_empty(0, dtype=torch.uint8, device="cpu").set_(memory)).untyped_storage()
 
-    def alias(self, x: torch.Tensor) -> torch.Tensor:
-        """As DLPack gives it: the same memory, in a storage that holds only this tensor."""
-        alias = self._move(torch.from_dlpack(host_view(x)), counted=False)
-        alias.untyped_storage().base = x.untyped_storage()  # pyright: ignore[reportAttributeAccessIssue]
-        return alias
-
     def _call(self, operation: Any, *args: Any, **kwargs: Any) -> Any:
         """Any operation with a tensor of the device, or that makes one."""
         self.threads[threading.current_thread().name] += 1
@@ -390,9 +384,7 @@ class SimulatedAccelerator:
             self._generator.set_state(torch.get_rng_state())
             torch.set_rng_state(host)
 
-    def _move(
-        self, x: torch.Tensor, into: torch.Tensor | None = None, counted: bool = True
-    ) -> torch.Tensor:
+    def _move(self, x: torch.Tensor, into: torch.Tensor | None = None) -> torch.Tensor:
         """A tensor of the device in the memory of one of the host, which is given up."""
         memory = x.untyped_storage()
         storage = self._storage_at(memory.data_ptr(), self.device, memory.nbytes())
@@ -402,9 +394,8 @@ class SimulatedAccelerator:
         # For deepcopy: torch's own would crash, since this device has no allocator.
         storage.clone = lambda: self.adopt(memory.clone())  # pyright: ignore[reportAttributeAccessIssue]
         storage.cpu = lambda: memory  # pyright: ignore[reportAttributeAccessIssue]  for torch.save
-        if counted:
-            self._allocate(memory.nbytes())
-            weakref.finalize(storage, self._allocate, -memory.nbytes())
+        self._allocate(memory.nbytes())
+        weakref.finalize(storage, self._allocate, -memory.nbytes())
         into = self._empty([0], x.dtype) if into is None else into
         return _SET.redispatch(
             self._host_kernels, into, storage, x.storage_offset(), x.shape, x.stride()

@@ -1,18 +1,16 @@
-"""The simulated accelerator as a card that DDP, Accelerate, Transformers and Lightning train on.
+"""The simulated accelerator as a GPU with its own rounding, on which a Trainer trains too.
 
-    def program(rank, size):
-        card = simulate_card()               # before the process group and any TrainingArguments
-        dist.init_process_group("nccl")      # or leave that to the framework
-        DistributedDataParallel(Net().to(card.device))
-        L.Trainer(**lightning_settings(), num_nodes=size)
+    card = simulate_card()  # before any TrainingArguments
+    model = Net().to(card.device)
 
-    python tests/helpers/simulated_card.py thinwire run --method auto train.py
     python tests/helpers/simulated_card.py train.py
 
-The device's type is "musa", because the frameworks know that name, and torch lets Python provide
-it. "nccl" becomes a process group that refuses the host's tensors, as NCCL does. "gloo" takes both
-kinds, as it does beside CUDA. `collectives` counts the calls of both. A file that `torch.save`
-writes of the card's tensors loads onto the card, or with `map_location="cpu"` anywhere.
+It is for tests that need virtual time or a GPU's rounding. NCCL, the frameworks' branches for CUDA
+and torch's allocator are tested under CUDA itself: see gpus.py.
+
+The device's type is "musa", because Transformers knows that name, and torch lets Python provide it.
+A file that `torch.save` writes of the card's tensors loads onto the card, or with
+`map_location="cpu"` anywhere.
 
 The card has CUDA's autocast, and the order of its sums depends on its model and on the batch's
 size. These variables describe the PC:
@@ -21,9 +19,8 @@ size. These variables describe the PC:
     CUDA_VISIBLE_DEVICES=1               # which of these a process sees; it computes on the first
     SIMULATED_REAL_TIME=1000             # for benchmarks: `card.run_in_real_time(1000)`
 
-Unlike NCCL's, a collective has ended when its call returns. DDP's `find_unused_parameters` pins
-memory from C++, so a Trainer needs `ddp_find_unused_parameters=False`. See simulated_accelerator.py
-for what the card counts and refuses. Call it only in a process that was started for the test.
+See simulated_accelerator.py for what the card counts and refuses. Call it only in a process that
+was started for the test.
 """
 
 from __future__ import annotations
@@ -34,26 +31,18 @@ import itertools
 import os
 import runpy
 import sys
-from collections import Counter
 from importlib.machinery import ModuleSpec
 from types import ModuleType, SimpleNamespace
 
 import pytest
 import torch
-import torch.distributed as dist
-from simulated_accelerator import SimulatedAccelerator, host_view, simulate_accelerator
+from simulated_accelerator import SimulatedAccelerator, simulate_accelerator
 from simulated_costs import MODELS, RTX_4090, Model
 from simulated_numerics import Autocast
-from torch._C._distributed_c10d import _create_work_from_future
 
-from thinwire._base.importing import when_imported
-
-__all__ = ["collectives", "lightning_settings", "needs_card", "simulate_card"]
+__all__ = ["needs_card", "simulate_card"]
 
 DEVICE_TYPE = "musa"
-
-collectives: Counter[tuple[str, str]] = Counter()
-"""Calls so far, by backend and collective, such as ("nccl", "allreduce")."""
 
 needs_card = pytest.mark.skipif(
     torch.__version__ < "2.14", reason="this torch can't have a simulated accelerator"
@@ -74,7 +63,6 @@ def simulate_card() -> SimulatedAccelerator:
         card.run_in_real_time(float(scale))
     _complete_device(card)
     _show_cards(card, models)
-    _replace_backends()
     _show_to_frameworks()
     return card
 
@@ -127,7 +115,7 @@ def _show_cards(card: SimulatedAccelerator, models: list[Model]) -> None:
 
 
 def _complete_device(card: SimulatedAccelerator) -> None:
-    """Add what frameworks call of `torch.cuda`, and autocast, files and DLPack."""
+    """Add what frameworks call of `torch.cuda`, and autocast and files."""
     module = torch.get_device_module(DEVICE_TYPE)
     vars(module).update(
         __name__=f"torch.{DEVICE_TYPE}",
@@ -146,13 +134,8 @@ def _complete_device(card: SimulatedAccelerator) -> None:
         lambda storage: str(card.device) if storage.device == card.device else None,
         lambda storage, tag: card.adopt(storage) if tag.startswith(DEVICE_TYPE) else None,
     )
-    plain = torch.from_dlpack
-    torch.from_dlpack = lambda x, **options: (
-        card.alias(x) if getattr(x, "device", None) == card.device else plain(x, **options)
-    )
     torch.nn.Module._apply = functools.partialmethod(_convert, torch.nn.Module._apply)
     torch.compiler.set_stance("force_eager")  # bitsandbytes would try in vain, for minutes
-    os.environ["PYTORCH_DDP_USE_SIDE_STREAM"] = "0"
 
 
 def _convert(module, plain, *args, **kwargs):
@@ -166,65 +149,6 @@ def _convert(module, plain, *args, **kwargs):
     return module
 
 
-class _Group(dist.ProcessGroup):
-    """A gloo group that works on the memory of the card's tensors."""
-
-    def __init__(self, backend, store, rank, size, timeout):
-        super().__init__(rank, size)
-        self._backend, self._gloo = backend, dist.ProcessGroupGloo(store, rank, size, timeout)
-
-    @property
-    def _device_types(self):
-        return [torch.device(DEVICE_TYPE)] + [torch.device("cpu")] * (self._backend == "gloo")
-
-    def getBackendName(self):
-        return f"{self._backend} (simulated)"
-
-    def _on_host(self, value):
-        if isinstance(value, list):
-            return [self._on_host(item) for item in value]
-        if not isinstance(value, torch.Tensor):
-            return value
-        if self._backend == "nccl" and value.is_cpu:
-            raise RuntimeError("No backend type associated with device type cpu")
-        if self._backend == "nccl" and value.dtype == torch.int16:
-            raise TypeError("Input tensor data type is not supported for NCCL process group: Short")
-        return value if value.is_cpu else host_view(value)
-
-    def _run(self, name, *args):
-        collectives[self._backend, name] += 1
-        getattr(self._gloo, name)(*map(self._on_host, args)).wait()
-        (future := torch.futures.Future()).set_result(args[0] if args else [])
-        return _create_work_from_future(future)
-
-    allgather = functools.partialmethod(_run, "allgather")
-    allreduce = functools.partialmethod(_run, "allreduce")
-    broadcast = functools.partialmethod(_run, "broadcast")
-    gather = functools.partialmethod(_run, "gather")
-    recv = functools.partialmethod(_run, "recv")
-    reduce = functools.partialmethod(_run, "reduce")
-    scatter = functools.partialmethod(_run, "scatter")
-    send = functools.partialmethod(_run, "send")
-
-    def barrier(self, opts=None):
-        return self._run("barrier")
-
-    def all_gather_single(self, output, tensor, opts=None):
-        if self._backend == "nccl":  # which looks only at the number of elements
-            output, tensor = output.view(-1), tensor.reshape(-1)
-        return self._run("_allgather_base", output, tensor)
-
-    _allgather_base = all_gather_single
-
-
-def _replace_backends() -> None:
-    for backend in ("nccl", "gloo"):
-        dist.Backend._ensure_backend_registered(backend)
-        make = functools.partial(_Group, backend)
-        dist.Backend._plugins[backend.upper()] = dist.Backend._BackendPlugin(make, False)
-    dist.Backend.default_device_backend_map[DEVICE_TYPE] = "nccl"
-
-
 def _show_to_frameworks() -> None:
     """They look for the vendor's package, and may have looked already."""
     os.environ["USE_HUB_KERNELS"] = "0"  # the hub has none for this device
@@ -233,31 +157,6 @@ def _show_to_frameworks() -> None:
     for name in ("accelerate.utils.imports", "transformers.utils.import_utils"):
         for value in vars(sys.modules.get(name, vendor)).values():
             getattr(value, "cache_clear", lambda: None)()
-    when_imported(
-        "accelerate.utils.constants",
-        lambda module: module.TORCH_DISTRIBUTED_BACKENDS.update({DEVICE_TYPE: "nccl"}),
-    )
-
-
-def lightning_settings() -> dict:
-    """The arguments that put a Lightning Trainer on the card, with DDP and "nccl"."""
-    from lightning.pytorch.accelerators import CPUAccelerator
-    from lightning.pytorch.accelerators.accelerator import Accelerator
-    from lightning.pytorch.strategies import DDPStrategy
-
-    class Card(Accelerator):
-        name = staticmethod(lambda: DEVICE_TYPE)
-        is_available = staticmethod(lambda: True)
-        auto_device_count = staticmethod(lambda: 1)
-        parse_devices = staticmethod(CPUAccelerator.parse_devices)
-        get_parallel_devices = staticmethod(lambda _: [simulate_card().device])
-        setup_device = teardown = lambda *_: None
-
-    class Strategy(DDPStrategy):
-        def determine_ddp_device_ids(self):
-            return None  # with ids, Lightning asks for a stream of CUDA's
-
-    return {"accelerator": Card(), "devices": 1, "strategy": Strategy(process_group_backend="nccl")}
 
 
 if __name__ == "__main__":

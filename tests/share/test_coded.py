@@ -17,7 +17,6 @@ from pathlib import Path
 import pytest
 import torch
 from share_lab import needs_torchscript
-from simulated_accelerator import simulate_accelerator
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
@@ -261,17 +260,16 @@ def test_activation_checkpointing_works(reentrant):
 
 
 def on_cards(rank, size):
-    accelerator = simulate_accelerator()
     devices = set()
     multiply = Matmul.forward
     Matmul.forward = lambda self, rows, x: devices.add(rows.device.type) or multiply(self, rows, x)
-    assert_joiners_update(partial(train, device=accelerator.device))
-    assert devices == {accelerator.device.type}
+    assert_joiners_update(partial(train, device="cuda"))
+    assert devices == {"cuda"}
 
 
-@pytest.mark.distributed
+@pytest.mark.device
 def test_the_script_and_the_joiners_use_their_cards():
-    run_processes(on_cards, 1)
+    assert run_processes(on_cards, 1, deadline=600) == [None]
 
 
 def clipping_by_value(model, optimizer, x):

@@ -3,7 +3,6 @@
 import pytest
 import torch
 from share_lab import CHAOS, Lab
-from simulated_card import needs_card
 
 from warm import programs
 
@@ -31,7 +30,7 @@ def share(lab, tmp_path):
 
 BASE = """
 import transformers as hf, peft, trl, datasets, tokenizers
-CARD, STEPS = None, 12
+CARD, STEPS, HALF = None, 12, False
 
 def llama(kind=hf.LlamaForCausalLM, width=16):
     return kind(hf.LlamaConfig(vocab_size=32, hidden_size=width, intermediate_size=width,
@@ -57,8 +56,8 @@ def arguments(kind=hf.TrainingArguments, rows=4, batches=3, **others):
     return kind("out", **dict(max_steps=STEPS, per_device_train_batch_size=rows, learning_rate=0.01,
         gradient_accumulation_steps=batches, adam_epsilon=1e-4, save_strategy="no",
             report_to="none",
-        logging_steps=2, disable_tqdm=True, use_cpu=not CARD, bf16=False,
-            dataloader_pin_memory=False) | others)
+        logging_steps=2, disable_tqdm=True, use_cpu=not CARD, bf16=False, fp16=HALF,
+            dataloader_pin_memory=bool(CARD)) | others)
 
 def train(trainer, skipped=(), **options):
     trainer.remove_callback(hf.PrinterCallback)
@@ -70,10 +69,12 @@ def train(trainer, skipped=(), **options):
                 record(key, value)
 """
 
-ON_CARD = """
-from simulated_card import lightning_settings, simulate_card
-CARD = simulate_card().device if HOST != "carol" else None
-STEPS = 5  # the card is slow
+ON_GPU = """
+import standin
+standin.interpret_triton()  # TRL has kernels of its own
+CARD = "cuda" if HOST != "carol" else None
+STEPS = 5
+text = lambda: " ".join(map(str, ids()[::4])) + " "  # the interpreter goes token by token
 del TEXTS["train_dataset"][36:]
 """
 
@@ -107,18 +108,15 @@ FRAMEWORKS = {
             def configure_optimizers(self):
                 return torch.optim.Adam(self.parameters(), 0.01)
         (model := Model()).net = nn.Linear(8, 4)
-        place = dict(accelerator="cpu")
-        if CARD:
-            strategy = lightning.pytorch.strategies.SingleDeviceStrategy(CARD)
-            place = dict(accelerator=lightning_settings()["accelerator"], strategy=strategy)
         trainer = lightning.Trainer(max_epochs=2, accumulate_grad_batches=2, gradient_clip_val=1,
-            barebones=True, **place)
+            barebones=True, accelerator=CARD or "cpu", precision="16-mixed" if HALF else 32)
         trainer.fit(track(model),
             torch.utils.data.DataLoader(POINTS["train_dataset"], 6, shuffle=True))
     """,
     "Accelerate": """
         import accelerate
-        accelerator = accelerate.Accelerator(cpu=not CARD, gradient_accumulation_steps=2)
+        accelerator = accelerate.Accelerator(cpu=not CARD, gradient_accumulation_steps=2,
+            mixed_precision="fp16" if HALF else "no")
         loader = torch.utils.data.DataLoader(TEXTS["train_dataset"], 6, True,
             collate_fn=TEXTS["data_collator"])
         optimizer = torch.optim.SGD(track(model := llama()).parameters(), 0.1)
@@ -140,13 +138,38 @@ def test_two_hosts(share, name):
     assert "assigned whole" not in result.output
 
 
-@needs_card
+@pytest.mark.device
 @pytest.mark.parametrize("name", FRAMEWORKS)
-def test_two_cards_and_a_cpu(share, name):
-    result = share(ON_CARD, FRAMEWORKS[name], parts=(1, 1, 1))
+def test_two_gpus_and_a_cpu(gpu_share, frameworks, name):
+    result = gpu_share(BASE, ON_GPU, FRAMEWORKS[name], parts=(1, 1, 1), visible={"carol": ""})
     result.is_pythons(says="carol's share has another device's precision")
-    assert result.figures["devices"]["bob"] == "MUSA"
+    assert not result.figures["devices"]["bob"].startswith("CPU")
     assert min(result.part("bob"), result.part("carol")) > 0.15
+
+
+@pytest.mark.device
+@pytest.mark.parametrize("name", ["Trainer", "Lightning", "Accelerate"])
+def test_two_gpus_in_float16(gpu_share, frameworks, name):
+    result = gpu_share(BASE, ON_GPU, "HALF = True", FRAMEWORKS[name], local=True)
+    assert result.part() > 0.25, result.output
+    assert result.error < 0.01
+
+
+@pytest.mark.device
+def test_qlora_in_bfloat16_with_an_evaluation_on_two_gpus(gpu_share, frameworks):
+    script = """
+        llama(width=64).save_pretrained("base")
+        config = hf.BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")
+        torch.compiler.set_stance("force_eager")
+        model = hf.LlamaForCausalLM.from_pretrained("base", quantization_config=config,
+            device_map={"": 0})
+        model = peft.get_peft_model(model, peft.LoraConfig(task_type="CAUSAL_LM"))
+        # A micro-batch of one sample can't be split, which would change bfloat16's rounding.
+        args = arguments(rows=1, batches=2, bf16=True, gradient_checkpointing=True,
+            eval_strategy="steps", eval_steps=4, max_steps=4)
+        train(hf.Trainer(model, args, eval_dataset=TEXTS["train_dataset"], **TEXTS))
+    """
+    gpu_share(BASE, ON_GPU, script).is_pythons(part=0.1)
 
 
 DIVIDED = {

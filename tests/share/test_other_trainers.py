@@ -15,7 +15,6 @@ import torch
 from pcs import Pc
 from safetensors.torch import load_file
 from share_lab import Lab
-from simulated_card import needs_card
 
 from warm import programs
 
@@ -38,31 +37,34 @@ def lab():
     lab.close()
 
 
-TWO, THREE = "two hosts", pytest.param("two cards and a CPU", marks=needs_card)
+TWO, THREE = "two hosts", pytest.param("two GPUs and a CPU", marks=pytest.mark.device)
 
 
 @pytest.fixture
-def same_training(lab, tmp_path, hosts):
+def same_training(request, tmp_path, hosts):
     """Asserts that it is the training of `python`, with a part for every joiner."""
 
     def run(*texts):
         joiners = ["bob"] if hosts == TWO else ["bob", "carol"]
-        card = "CARD = None" if hosts == TWO else ON_CARD
-        result = lab.run(tmp_path, card, BASE, *texts, parts=[1] * (1 + len(joiners)))
+        if hosts == TWO:
+            result = request.getfixturevalue("lab").run(tmp_path, "CARD = None", BASE, *texts)
+        else:
+            request.getfixturevalue("frameworks")
+            share = request.getfixturevalue("gpu_share")
+            result = share(ON_GPU, BASE, *texts, parts=(1, 1, 1), visible={"carol": ""})
         print(f"error {result.error:.1e}")
         result.is_pythons()
         assert min(map(result.part, joiners)) > 0.15, result.output
-        assert (result.figures["devices"]["bob"] == "MUSA") == (hosts != TWO)
+        assert result.figures["devices"]["bob"].startswith("CPU") == (hosts == TWO)
         return result
 
     return run
 
 
-ON_CARD = """
-from accelerate.utils import constants
-from simulated_card import simulate_card
-vars(constants).setdefault("TORCH_DISTRIBUTED_BACKENDS", {})  # LLaMA-Factory's release has none
-CARD = simulate_card().device if HOST != "carol" else None
+ON_GPU = """
+import standin
+standin.interpret_triton()
+CARD = "cuda" if HOST != "carol" else None
 """
 
 BASE = """
@@ -236,7 +238,7 @@ assert sorted(os.environ["USED"].split()) == ["checkpoint", "fetch", "lora", "lo
 
 
 @pytest.mark.parametrize(
-    ("rows", "hosts"), [("padded", TWO), pytest.param("packed", *THREE.values, marks=needs_card)]
+    ("rows", "hosts"), [("padded", TWO), pytest.param("packed", *THREE.values, marks=THREE.marks)]
 )
 def test_a_trainer_and_a_model_that_are_changed_as_unsloth_does(same_training, rows):
     packed = f"PACKED = {rows == 'packed'}"
@@ -263,7 +265,10 @@ def train(rows, loss, batches, **others):
 """
 
 LOSSES = {
-    "ranking": "train(pairs(), losses.MultipleNegativesRankingLoss(model), batches=3)",
+    "ranking": """
+        # No epoch ends with a short step, in which one of three hosts would get no micro-batch.
+        train(pairs().select(range(54)), losses.MultipleNegativesRankingLoss(model), batches=3)
+    """,
     "cosine": "train(scored, losses.CosineSimilarityLoss(model), batches=1)",
     "softmax": "train(classed, losses.SoftmaxLoss(model, 16, 3), batches=1)",
     "one for each data set": """

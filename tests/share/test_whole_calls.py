@@ -717,6 +717,25 @@ def test_a_cpu_beside_two_cards_takes_calls_and_says_that_its_dropout_differs(sh
     assert result.error < 0.2
 
 
+@pytest.mark.device
+@pytest.mark.parametrize("local", [False, True], ids=["sockets", "shared memory"])
+def test_the_delay_keeps_to_its_schedule_in_float16(gpu_share, local):
+    script = """
+        torch.set_default_device("cuda")
+        class Model(Net):
+            @torch.autocast("cuda", torch.float16)
+            def forward(self, x):
+                return self.head(checkpoint(self.hidden, x, use_reentrant=False)).float()
+        scaler = torch.GradScaler("cuda", 64.0, growth_interval=5)
+        optimizer = torch.optim.SGD((net := Model()).parameters(), 0.02, 0.9)
+        train_late(net, optimizer, steps=24, scaler=scaler)
+    """
+    result = gpu_share(BASE, DELAYED, script, delay=True, local=local)
+    assert "each gradient counts one step late" in result.output
+    assert result.part() > 0.3
+    assert result.error < 2e-3
+
+
 FULL = """
 class Model(Net):
     def forward(self, x):

@@ -1,4 +1,4 @@
-"""DDP and the frameworks train on a card whose "nccl" refuses the host's tensors.
+"""DDP and the frameworks train under CUDA, with an NCCL that refuses the host's tensors.
 
 Two hosts share no folder. Each training evaluates and saves inside a round, and a second one
 resumes from that checkpoint. The right values are those of replicas in plain torch.
@@ -13,11 +13,10 @@ import warnings
 from datetime import timedelta
 
 import pytest
-import simulated_card
 import torch
 import torch.distributed as dist
 from framework_hosts import TINY, X, network, vector
-from simulated_card import lightning_settings, needs_card, simulate_card
+from gpus import become_host
 from split_models import once, run_ranks, with_lora
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
@@ -25,7 +24,7 @@ from torch.nn.parallel import DistributedDataParallel
 import thinwire as tw
 from thinwire.testing.processes import run_processes
 
-pytestmark = [pytest.mark.distributed, pytest.mark.slow, needs_card]
+pytestmark = pytest.mark.device(gpus=2)
 
 STOP, STEPS, LR = 3, 5, 0.05
 METHODS = {"ssgd": {}, "localsgd": {"every": 2}}
@@ -50,6 +49,7 @@ class Net(nn.Module):
     def forward(self, labels, wrapped=None):
         assert labels.device == self.trained()[0].device
         loss = self.loss(wrapped or self.inner, labels.device)
+        self.has_used_gpu = loss.is_cuda
         self.steps += self.training
         if not self.training and self.steps == STOP:
             self.evaluated = self.weights()
@@ -82,7 +82,7 @@ def replicas(make, steps, every=1, device="cpu"):
 
 
 def own_loop(model, optimizer, first_step, save):
-    labels = torch.zeros(1, device=simulate_card().device)
+    labels = torch.zeros(1, device="cuda")
     for step in range(first_step + 1, STEPS + 1):
         optimizer.zero_grad()
         model.train()(labels)["loss"].backward()
@@ -95,7 +95,7 @@ def own_loop(model, optimizer, first_step, save):
 
 
 def in_ddp(method, resume):
-    net = Net(first_step=STOP * resume).to(simulate_card().device)
+    net = Net(first_step=STOP * resume).cuda()
     model, optimizer = DistributedDataParallel(net), net.sgd()
     tw.ddp_hook(model, **method)
     if resume:
@@ -135,7 +135,7 @@ def in_trainer(method, resume, net=None, model=None, kind=None):
     args = TrainingArguments(
         "out", max_steps=STEPS, per_device_train_batch_size=1, lr_scheduler_type="constant",
         max_grad_norm=0, save_steps=STOP, eval_strategy="steps", eval_steps=STOP, disable_tqdm=True,
-        ddp_find_unused_parameters=False, label_names=["labels"],
+        label_names=["labels"],
     )  # fmt: skip
     trainer = (kind or Trainer)(
         model or net, args, train_dataset=rows * STEPS, eval_dataset=rows,
@@ -159,9 +159,9 @@ def in_lightning(method, resume):
 
     saver = L.pytorch.callbacks.ModelCheckpoint("out", "{step}", save_top_k=-1)
     trainer = L.Trainer(
-        **lightning_settings(), num_nodes=2, max_steps=STEPS, logger=False, num_sanity_val_steps=0,
+        accelerator="cuda", devices=1, strategy="ddp", num_nodes=2, max_steps=STEPS, logger=False,
         callbacks=[ThinwireCallback(**method), saver], enable_progress_bar=False,
-        enable_model_summary=False,
+        enable_model_summary=False, num_sanity_val_steps=0,
     )  # fmt: skip
     net, batches = Module(first_step=STOP * resume), batches_of(STOP)
     trainer.fit(net, batches, batches_of(1), ckpt_path=f"out/step={STOP}.ckpt" if resume else None)
@@ -181,7 +181,7 @@ class QLoRA(Net):
 
         packed = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")
         base = AutoModelForCausalLM.from_pretrained(
-            os.environ["BASE"], quantization_config=packed, device_map={"": simulate_card().device}
+            os.environ["BASE"], quantization_config=packed, device_map={"": 0}
         )
         checkpointing = {"gradient_checkpointing_kwargs": {"use_reentrant": False}}
         model = with_lora(
@@ -224,25 +224,24 @@ SCENARIOS = {
 
 
 def outcome_of(train, method):
-    card, outcome = simulate_card(), {}
+    outcome, nccl = {}, dist.group.WORLD._get_backend(torch.device("cuda"))
+    assert isinstance(nccl, dist.ProcessGroupNCCL)
     for resume in (False, True):
-        card.restart()
-        simulated_card.collectives.clear()
+        num_collectives = nccl._get_sequence_number_for_group()
         net = train(method, resume)
         outcome["resumed" if resume else "end"] = net.weights()
         outcome["steps after resuming"] = net.steps - STOP
         outcome.setdefault("evaluated", net.evaluated)
-        assert card.threads, "nothing was computed on the card"
-        assert any(backend == "nccl" for backend, _ in simulated_card.collectives)
+        assert net.has_used_gpu
+        assert nccl._get_sequence_number_for_group() > num_collectives
     return outcome
 
 
 def host(rank, size, folder):
-    os.environ.update(LOCAL_RANK="0", LOCAL_WORLD_SIZE="1", GROUP_RANK=str(rank))
+    become_host(rank)
     os.environ.update(TORCHELASTIC_RUN_ID="test", BASE=str(folder / "base"))
     warnings.simplefilter("ignore")
     warnings.filterwarnings("error", "thinwire: ")
-    card = simulate_card()
     dist.init_process_group("nccl", timeout=timedelta(seconds=200))
     outcomes = {}
     for name, (train, method) in SCENARIOS.items():
@@ -253,8 +252,8 @@ def host(rank, size, folder):
         except Exception:
             traceback.print_exc()
             outcomes[name] = traceback.format_exc()
-    # On the card, since bitsandbytes has other kernels for the CPU. Each rank computes one.
-    outcomes["plain qlora"] = replicas(QLoRA, (STOP, STEPS)[rank], 2, card.device)
+    # On the GPU, since bitsandbytes has other kernels for the CPU. Each rank computes one.
+    outcomes["plain qlora"] = replicas(QLoRA, (STOP, STEPS)[rank], 2, "cuda")
     return outcomes
 
 
@@ -268,7 +267,7 @@ def hosts(tmp_path_factory):
         LlamaForCausalLM(config).save_pretrained(folder / "base")
         return run_ranks(host, 2, folder)
 
-    return once(tmp_path_factory, "frameworks on a card", run)[1]
+    return once(tmp_path_factory, "frameworks on GPUs", run)[1]
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
@@ -308,15 +307,15 @@ dist.destroy_process_group()
 
 
 def by_the_command(rank, size, folder):
-    os.environ.update(LOCAL_RANK="0", LOCAL_WORLD_SIZE="1", GROUP_RANK=str(rank))
+    become_host(rank)
     os.chdir(folder)
-    sys.argv[1:] = ["thinwire", "run", "--method", "localsgd:every=2", "train.py"]
+    sys.argv[1:] = ["run", "--method", "localsgd:every=2", "train.py"]
     with pytest.raises(SystemExit) as end:
-        runpy.run_path(simulated_card.__file__, run_name="__main__")
+        runpy.run_module("thinwire", run_name="__main__", alter_sys=True)
     return end.value.code or 0
 
 
-def test_an_unedited_script_saves_the_mean_from_the_card(tmp_path):
+def test_an_unedited_script_saves_the_mean_from_the_gpu(tmp_path):
     (tmp_path / "train.py").write_text(UNEDITED)
     assert run_processes(by_the_command, 2, tmp_path, deadline=400) == [0, 0]
     saved = torch.load(tmp_path / "model.pt", map_location="cpu")

@@ -1,4 +1,4 @@
-"""A muted DDP holds no buckets on the card, and exchanges gradients again after the hook."""
+"""A muted DDP holds no buckets on the GPU, and exchanges gradients again after the hook."""
 
 from __future__ import annotations
 
@@ -8,40 +8,40 @@ import warnings
 import pytest
 import torch
 import torch.distributed as dist
-from simulated_card import needs_card, simulate_card
+from gpus import become_host
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import thinwire as tw
 from thinwire.testing.processes import run_processes
 
-pytestmark = [pytest.mark.distributed, pytest.mark.slow, needs_card]
+pytestmark = pytest.mark.device(gpus=2)
 
 WIDTH, LAYERS = 128, 8
 NUM_PARAMS = LAYERS * WIDTH * WIDTH
 
 
-def fine_tuned(card, method):
-    """Bytes of the card for each parameter at the peak of the training, and of an evaluation."""
+def fine_tuned(method):
+    """Bytes of the GPU for each parameter at the peak of the training, and of an evaluation."""
     gc.collect()
-    before = card.allocated
+    before = torch.cuda.memory_allocated()
     torch.manual_seed(0)
     net = nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(LAYERS)))
-    ddp = DistributedDataParallel(net.to(card.device))
+    ddp = DistributedDataParallel(net.cuda())
     optimizer = torch.optim.AdamW(net.parameters(), foreach=False)
     hook = method and tw.ddp_hook(ddp, method=method, every=4)
-    x = torch.full((2, WIDTH), 1.0 + dist.get_rank()).to(card.device)
+    x = torch.full((2, WIDTH), 1.0 + dist.get_rank()).cuda()
     for step in range(6):
         if step == 2:  # DDP has built its buckets anew by now
-            card.restart()
+            torch.cuda.reset_peak_memory_stats()
         ddp(x).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
-    training = card.peak
-    card.restart()
+    training = torch.cuda.max_memory_allocated()
+    torch.cuda.reset_peak_memory_stats()
     with torch.no_grad():
         ddp.eval()(x)
-    evaluating = card.peak
+    evaluating = torch.cuda.max_memory_allocated()
     if hook:
         hook.close()
     gradients = []
@@ -52,18 +52,21 @@ def fine_tuned(card, method):
     return (training - before) / NUM_PARAMS, (evaluating - before) / NUM_PARAMS, gradients
 
 
-def both_ways(rank, size):
+def host(rank, size, method):
     warnings.simplefilter("ignore")
-    card = simulate_card()
+    become_host(rank)
+    # cuBLAS takes a workspace for each thread that multiplies, which is no part of the figures.
+    nn.Linear(4, 4, bias=False).cuda()(torch.ones(2, 4).cuda()).sum().backward()
     dist.init_process_group("nccl")
-    return {method: fine_tuned(card, method) for method in (None, "localsgd")}
+    return fine_tuned(method)
 
 
 @pytest.fixture(scope="module")
 def ranks():
-    results = run_processes(both_ways, 2, deadline=300)
-    assert all(isinstance(result, dict) for result in results), results
-    return results
+    # Each way has its own processes, since NCCL's group keeps the tensors of its last collective.
+    plain, local = (run_processes(host, 2, method, deadline=600) for method in (None, "localsgd"))
+    assert all(isinstance(result, tuple) for result in plain + local), (plain, local)
+    return [{None: a, "localsgd": b} for a, b in zip(plain, local, strict=True)]
 
 
 def test_local_steps_hold_weights_gradients_and_adam_and_no_buckets(ranks):
