@@ -174,7 +174,7 @@ class ByRows:
         first_node = next_node_number()
         divided = None
         if splitter.outputs.used and splitter.workload.may_share():
-            divided = self._divide(call, strategy)
+            divided = self._divide(call, strategy, start)
         if divided is not None:
             output, tensors = divided
         else:
@@ -200,7 +200,9 @@ class ByRows:
         on_inner_use = functools.partial(_refuse_inner, record.splitter, record.is_divided)
         return Forward(output, tensors, record, on_inner_use)
 
-    def _divide(self, call: Call, strategy: CallByRows) -> tuple[Any, list[torch.Tensor]] | None:
+    def _divide(
+        self, call: Call, strategy: CallByRows, start: Moment
+    ) -> tuple[Any, list[torch.Tensor]] | None:
         workload = strategy.splitter.workload
         state = call.read_state(workload)
         if state is None:
@@ -215,6 +217,7 @@ class ByRows:
         except Exception as error:
             log_error("preparing a split", error)
             return workload.refuse(error)
+        start.catch_up()
         return workload.run(strategy, state)
 
     def _count(

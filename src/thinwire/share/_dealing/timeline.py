@@ -71,8 +71,10 @@ def joined(passes: Sequence[EndedPass]) -> EndedPass | None:
 class Listener(Protocol):
     """Gets each pass's seconds from step to step. That is the scheduler."""
 
-    def note_alone(self, kind: Hashable, work: float, seconds: float, is_steady: bool) -> None:
-        """Note an undivided pass."""
+    def note_alone(
+        self, kind: Hashable, work: float, seconds: float, is_steady: bool, age: int
+    ) -> None:
+        """Note an undivided pass, after which `age` further ones have ended."""
 
     def note_shared(self, kind: Hashable, work: float, seconds: float) -> None:
         """Note a divided pass."""
@@ -120,13 +122,23 @@ class Timeline:
         gaps = self._gaps[ended.kind, ended.is_divided] or self._gaps[ended.kind, False]
         if not gaps and not ended.is_divided and ended.end.is_on_card:
             return  # the host's time says nothing without the gap, in which it waits for the card
-        usual = [statistics.median_low(side) for side in zip(*gaps, strict=True)] or [0.0, 0.0]
-        seconds = max(map(operator.add, own, usual))
+        seconds = max(map(operator.add, own, _usual_gap(gaps)))
         if ended.is_divided:
             ended.on_divided(seconds / ended.work)
             self._listener.note_shared(ended.kind, ended.work, seconds)
         else:
-            self._listener.note_alone(ended.kind, ended.work, seconds, is_steady)
+            age = self._clock.passes - number
+            self._listener.note_alone(ended.kind, ended.work, seconds, is_steady, age)
+
+
+def _usual_gap(gaps: Sequence[tuple[float, float]]) -> tuple[float, float]:
+    """The seconds between two passes, on the host and on the GPU."""
+    if not gaps:
+        return 0.0, 0.0
+    on_host, on_gpu = zip(*gaps, strict=True)
+    if any(on_gpu):  # a host that reads every second loss waits for two steps in half of its gaps
+        return min(on_host), statistics.median_low(on_gpu)
+    return statistics.median_low(on_host), 0.0
 
 
 def _has_waited(ended: EndedPass) -> bool:

@@ -425,14 +425,19 @@ class Scheduler:
 
     # The measured steps.
 
-    def note_alone(self, kind: Hashable, work: float, seconds: float, is_steady: bool) -> None:
-        """Note the time of a step on the first host. It is steady if the one before was too."""
+    def note_alone(
+        self, kind: Hashable, work: float, seconds: float, is_steady: bool, age: int = 0
+    ) -> None:
+        """Note the time of a step on the first host. It is steady if the one before was too.
+
+        On a GPU the time comes `age` steps late, so a rest may be over before its steps are timed.
+        """
         self._clock.undivided(kind, work, seconds)
         self._own_step = seconds or math.inf
         if is_steady:
             self._shared_in_a_row = 0
             self._timed_pace = None
-        if self.is_in_doubt and not self._holds(self._rest):
+        if self.is_in_doubt and self._clock.passes - age >= self._rest.until:
             self._judge()
 
     def note_shared(self, kind: Hashable, work: float, seconds: float) -> None:

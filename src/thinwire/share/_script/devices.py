@@ -164,7 +164,7 @@ def is_capturing(device: torch.device) -> bool:
 
 
 class Moment:
-    """A point in the host's time, and the same point in a card's queue. It waits for nothing.
+    """A point in the host's time, and the same point in a card's queue. Only `catch_up` waits.
 
     Where the device's events fail, only the host's time counts.
 
@@ -178,6 +178,7 @@ class Moment:
         self._excluded = excluded
         self._device = device
         self._event: Any = None
+        self._has_caught_up = False
         if self.is_on_card and device.type != "mps":  # whose events can't be asked in time
             with log.tolerating(_ASKING):
                 module: Any = torch.get_device_module(device)
@@ -194,6 +195,22 @@ class Moment:
             log.tolerated(_ASKING, error)
             self._event = None
             return True
+
+    def catch_up(self) -> None:
+        """Wait for what the GPU was given earlier, and count that wait as earlier too. Blocks.
+
+        A host may be many steps ahead of its GPU. A pass that is checked or shared has to wait for
+        that backlog at some point, and would be charged for it.
+        """
+        if not self.is_on_card or self._has_caught_up:
+            return
+        self._has_caught_up = True
+        began = _time.now()
+        if self._event is None:
+            finished(self._device)
+        else:
+            self._event.synchronize()
+        self.time += _time.now() - began
 
     def since(self, earlier: Moment) -> tuple[float, float]:
         """The seconds between two moments that are reached: on the host, and on the card."""

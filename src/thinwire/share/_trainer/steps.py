@@ -177,6 +177,8 @@ class SharedTrainer:
         except Exception as error:
             log_error("reading the Trainer", error)
             return workload.refuse(error)
+        assert self._start is not None
+        self._start.catch_up()
         count = len(self._batches)
         task = StepTask(args=args, kwargs=kwargs, num_batches=count, scale=pool.scale, watched={})
         strategy = MicroBatches(training, step, self._batches, self._position, task)

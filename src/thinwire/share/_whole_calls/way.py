@@ -199,6 +199,8 @@ class WholeCalls:
         if state is not None:
             self.loop.follow(state.params)
         start = timeline.moment(device)
+        if state is not None and not self._rounds.is_open:  # or the backlog is that round's own
+            start.catch_up()
         predicted = self._delay.predict(state) if state and is_delayed else None
         assign = functools.partial(_assign, weakref.proxy(self), is_delayed)
         pause = self._surroundings.pause
