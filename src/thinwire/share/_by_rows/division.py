@@ -92,7 +92,7 @@ class CallPlan(Plan):
 
     Attributes:
         effects: What the call changes, alike for any rows.
-        draws_by_rows: Whether more rows draw more random numbers on the CPU.
+        draws_by_rows: Whether more rows draw more random numbers on the first host's CPU.
         chooses: Whether it draws from Python's or numpy's generator, alike for any rows.
         why_local: Why batch norm can't see the rows of all hosts. Empty if it can.
     """

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 import itertools
@@ -31,7 +32,7 @@ from thinwire.share._joiner.trials import fitting_rows
 from thinwire.share._pool.checks import Check
 from thinwire.share._pool.replicas import Replica
 from thinwire.share._pool.workload import Workload
-from thinwire.share._script.random import Draws, Generators, python_generators
+from thinwire.share._script.random import Draws, Generators, GpuDraws, python_generators
 from thinwire.share._script.rows import NORM_ROWS, cost_of, cuts_of, trial_parts
 from thinwire.share._script.state import State
 from thinwire.share._script.trees import dense_tensors, detached, tensors_of, with_tensors
@@ -47,6 +48,7 @@ class RowSplitter:
         self.outputs = Outputs()
         self.kinds = PassKinds()
         self.draws = Draws()
+        self.gpu_draws = GpuDraws()
         self._pause = pause
         self._counts: list[int] = []
         self._used: set[tuple[int, ...]] = set()
@@ -187,6 +189,8 @@ class CallByRows:
         plan = self.plan
         if not plan.cut or (plan.draws_by_rows and splitter.draws.wants(inputs)):
             return None
+        if splitter.gpu_draws.wants(inputs):
+            return None
         work = cost_of(inputs)
         rows = plan.cut.count(inputs)
         in_lockstep = splitter.needs_lockstep(state)
@@ -227,8 +231,12 @@ class CallByRows:
         """Compute all hosts' rows, and join their outputs. Blocks."""
         splitter = self.splitter
         generators = Generators(state.device)
+        own_rows = len(deal.division.rows[0])
+        skipping = contextlib.nullcontext()
+        if self.plan.has_noise and not generators.is_of_cpu:
+            skipping = splitter.gpu_draws.skipping(state.device, self.inputs, own_rows)
         try:
-            with guarding_consumables(state):
+            with skipping, guarding_consumables(state):
                 output, joined = deal.run()
         except OutOfStepError:
             self.plan.why_local = "the machines choose different layers"
@@ -237,8 +245,9 @@ class CallByRows:
             raise RepeatError from None
         whole = with_tensors(output, splitter.defer(deal, tensors_of(output), joined))
         if self.plan.draws_by_rows:
-            share = len(deal.division.rows[0]) / deal.division.total
-            splitter.draws.skip(generators, self.inputs, share)
+            splitter.draws.skip(generators, self.inputs, own_rows / deal.division.total)
+        if not splitter.gpu_draws.is_exact:
+            splitter.workload.announce_draws(state.device)
         return whole, joined
 
     def run_whole(self, device: torch.device) -> Any:
@@ -246,7 +255,11 @@ class CallByRows:
         splitter = self.splitter
         is_counted = self.plan.draws_by_rows and splitter.draws.wants(self.inputs)
         generators = Generators(device) if is_counted else None
-        output = self.model(*self.inputs[0], **self.inputs[1])
+        counting = contextlib.nullcontext()
+        if self.is_checked or self.plan.has_noise:
+            counting = splitter.gpu_draws.counting(device, self.inputs)
+        with counting:
+            output = self.model(*self.inputs[0], **self.inputs[1])
         if generators:
             splitter.draws.note(generators, self.inputs)
         if self.is_checked:

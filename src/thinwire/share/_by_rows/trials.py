@@ -127,6 +127,8 @@ class CallTrials(CutTrials[CallOutcome, CallPlan]):
         candidate.has_noise = whole.still.has_noise
         candidate.has_zeros = whole.has_zeros
         candidate.draws_by_rows = whole.still.host_noise != parts[0].still.host_noise
+        if self._call.generators.is_of_cpu:  # which there also draws what a GPU does here
+            candidate.draws_by_rows |= whole.still.gpu_noise != parts[0].still.gpu_noise
         draws = whole.still.python_draws
         candidate.chooses = draws is not None and draws == parts[0].still.python_draws
         if whole.outcome.norms is None:

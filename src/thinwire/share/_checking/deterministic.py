@@ -13,6 +13,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from thinwire._base.torch_internals import (
     BatchNorm,
     TorchDispatchMode,
+    graph_task_id,
     operator_arguments,
     operator_name,
     storage_id,
@@ -21,12 +22,15 @@ from thinwire.share._checking.noise import epsilon_of_result
 from thinwire.share._checking.sketch import Sketch, gradient_name
 from thinwire.share._errors import UndividableError
 from thinwire.share._script.marks import SMALL, Array, Path, name_of
-from thinwire.share._script.random import python_generators, seeded
+from thinwire.share._script.random import global_seed, python_generators, seed_torch, seeded
 from thinwire.share._script.state import State
 from thinwire.share._script.trees import dense_tensors, plain_data
 
 _LOW_SEED = 1751
 """With it, Python's and numpy's first numbers are below 0.02."""
+
+_TORCH_SEED = 0x7A1D_93C5_4E0B
+"""No script chooses this seed, so a generator that has another one is under the script's control."""
 
 
 class DeterministicMode(TorchDispatchMode):
@@ -40,6 +44,9 @@ class DeterministicMode(TorchDispatchMode):
     Attributes:
         has_noise: Whether a random number was asked for.
         host_noise: How many were asked for on the CPU.
+        gpu_noise: A measure of how many were asked for on other devices.
+        own_draws: For each draw from a generator that the script has seeded, that generator's
+            position and the count of numbers. A piece's seed has no effect on these.
         has_choice: Whether a single number was drawn, by which a branch may be chosen.
         python_draws: Where Python's and numpy's generators stand afterwards, if they have moved.
         epsilon: The rounding error of the narrowest type in which anything was computed.
@@ -52,6 +59,8 @@ class DeterministicMode(TorchDispatchMode):
         self.has_noise = False
         self.epsilon = 0.0
         self.host_noise = 0
+        self.gpu_noise = 0
+        self.own_draws: set[tuple[int, int]] = set()
         self._guarded = guarded
         self._known = known
         self._level = level
@@ -90,11 +99,11 @@ class DeterministicMode(TorchDispatchMode):
         if name == "native_dropout_backward":
             return args[0].clone()
         if name == "native_dropout":
-            self.has_noise = True
-            self.host_noise += args[0].numel() * args[0].is_cpu
+            self._note_draw(args[0])
             return args[0].clone(), torch.ones_like(args[0], dtype=torch.bool)
         if rate := next((key for key in ("dropout_p", "dropout") if key in names), None):
-            self.has_noise |= bool(given.get(rate))
+            for tensor in dense_tensors(args[:1]) if given.get(rate) else ():
+                self._note_draw(tensor)
             if rate in kwargs:
                 kwargs[rate] = 0.0
             elif rate in given:
@@ -106,11 +115,23 @@ class DeterministicMode(TorchDispatchMode):
         # A generator of the script's own moves on, which the state then shows as an effect.
         is_skipped = name.endswith("_") and given.get("generator") is None
         result = args[0] if is_skipped else func(*args, **kwargs)
-        self.host_noise += sum(
-            tensor.numel() for tensor in dense_tensors([result]) if tensor.is_cpu
-        )
+        for tensor in dense_tensors([result]):
+            self._note_draw(tensor, given.get("generator"))
         self.has_choice |= any(tensor.numel() == 1 for tensor in dense_tensors([result]))
         return _constant(name, result, given, self._level)
+
+    def _note_draw(self, tensor: torch.Tensor, generator: torch.Generator | None = None) -> None:
+        self.has_noise = True
+        if graph_task_id() >= 0:  # some of the passes that are compared have no backward pass
+            return
+        if tensor.is_cpu:
+            self.host_noise += tensor.numel()
+        else:
+            self.gpu_noise += tensor.numel()
+        seed = global_seed(tensor.device) if generator is None else generator.initial_seed()
+        if seed != _TORCH_SEED:
+            position = seed if generator is None else hash(generator.get_state().numpy().tobytes())
+            self.own_draws.add((position, tensor.numel()))
 
 
 def _describe(func: Any) -> tuple[str, list[str], list[str]] | None:
@@ -175,6 +196,7 @@ def held_still(
         torch.compiler.set_stance("force_eager"),
         still,
     ):
+        seed_torch(_TORCH_SEED, state.device)
         before = python_generators()
         yield still
         if (after := python_generators()) != before:

@@ -12,7 +12,7 @@ from thinwire.share._checking.probe import GradOutputs, Outcome, Probe
 from thinwire.share._checking.sketch import Sketch
 from thinwire.share._checking.terms import Terms, WayPlan
 from thinwire.share._checking.veto import Veto, update_pins
-from thinwire.share._errors import InconclusiveError, log_error
+from thinwire.share._errors import InconclusiveError, UndividableError, log_error
 from thinwire.share._joiner.worker import Worker
 from thinwire.share._script.devices import is_out_of_memory, is_usable
 from thinwire.share._script.rows import Cut, single_rows, trial_parts
@@ -149,6 +149,7 @@ class CutTrials(abc.ABC, Generic[Outcome, WayPlan]):
     def _try(self, cut: Cut, batch: Any, whole: Probe[Outcome]) -> None:
         candidate = copy.copy(self.plan)
         trial = self._trial(cut, batch, whole, trial_parts(cut.count(batch)))
+        _refuse_repeated_noise(trial)
         self.combine(trial, candidate)
         singles = self._narrow_by_single_rows(cut, batch, whole, candidate)
         veto = Veto.of(whole, trial.parts + singles)
@@ -178,6 +179,20 @@ class CutTrials(abc.ABC, Generic[Outcome, WayPlan]):
         # A trace takes time, and is only of use beside that of the whole batch.
         parts = [self.probe(part, cut if whole.trace else None) for part in inputs]
         return Trial(cut, batch, whole, rows, inputs, parts)
+
+
+def _refuse_repeated_noise(trial: Trial[Any]) -> None:
+    """Probes replace noise by constants, so their values don't show that all parts get the same.
+
+    Neither does the state of a GPU's generator, which moves equally far for any small tensor. A
+    draw for the whole batch, or from each sample's own seed, is made just so by some part.
+    """
+    if trial.whole.still.own_draws.difference(*(part.still.own_draws for part in trial.parts)):
+        raise UndividableError(
+            "it draws its samples' noise from a generator or a seed of its own, so each machine "
+            "would draw the same",
+            "Passing that noise in with the batch, or using torch's global generator, would help",
+        )
 
 
 def fitting_rows(cut: Cut, batch: Any, max_rows: float) -> Any:

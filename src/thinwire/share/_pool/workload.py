@@ -16,6 +16,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
+import torch
+
 from thinwire._base import log
 from thinwire.share import _time
 from thinwire.share._checking.schedule import EVERY
@@ -379,6 +381,13 @@ class Workload:
     def track(self, replica: Replica, request: Request, work: float, rows: int) -> Pending:
         """Something by which to wait for a joiner's part, and to judge its answer."""
         return Pending(self.replicas, self.speeds, replica, request, work, rows)
+
+    def announce_draws(self, device: torch.device) -> None:
+        """Say that a shared pass has left this device's generator elsewhere than one PC would."""
+        self.pool.say_once(
+            "unlike on one PC, batches that the script draws or shuffles by torch's global "
+            f"generator on the {'CPU' if device.type == 'cpu' else 'GPU'} may be other ones"
+        )
 
     def announce_norms(self, why_local: str) -> None:
         """Say which rows batch norm sees. Without a reason, it sees all."""

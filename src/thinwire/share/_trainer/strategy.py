@@ -408,6 +408,8 @@ class MicroBatches:
             if part.replica
         }
         requests = workload.send(state, tasks, self.plan.has_noise)
+        if self.plan.has_noise and not workload.replicas.is_on_cpu:
+            workload.announce_draws(state.device)
         for part, sent in zip(parts, requests.items(), strict=True):
             rows = max(len(piece.rows) for piece in part.pieces)
             part.pending = workload.track(*sent, part.effort, rows)

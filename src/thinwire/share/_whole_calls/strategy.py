@@ -193,6 +193,8 @@ class CallInTurn:
         with workload.replicas.stream.summing_ahead(state.params):
             task = self._task_for_joiner(state)
             remote = RemoteCall(workload, deal, self._model, state, task, self.work, has_noise)
+        if has_noise:
+            workload.announce_draws(state.device)
         own = self._owed.own
         is_urgent = self.assignment is None or self.assignment.is_urgent
         returned, tensors = remote.result(lambda x: own.advance(x if is_urgent else None, state))
