@@ -61,6 +61,7 @@ _CHILDREN = "to notice child processes, until the method has begun"
 _BATCH = "to say which batch several visible GPUs would give"
 _ANSWERS = "to pass the user's answers on to local joiners, and to keep them out of the log"
 _STEP_WRITES = "to notice an evaluation's step that writes to a file"
+_OWN_GPU = "to keep TrainingArguments from opening another rank's GPU"
 _ELSEWHERE = "to reach a training in another process"
 
 COLLECTIVES = (
@@ -258,6 +259,8 @@ register(
     Row("peft.LoraModel", "add_weighted_adapter", "to keep the ranks' random states equal"),
     Row("transformers.PreTrainedModel", "from_pretrained", "to split the model under --split"),
     Row("transformers.TrainingArguments", "__post_init__", "to choose cuts that suit the batches"),
+    Row("torch.cuda", "set_device", _OWN_GPU),
+    Row("torch.xpu", "set_device", _OWN_GPU, "skip"),
     Row(
         "transformers.PreTrainedModel",
         "_load_pretrained_model _initialize_missing_keys",

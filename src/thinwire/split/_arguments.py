@@ -29,7 +29,12 @@ def watch_arguments(cls: type) -> None:
 def _note(plain: Callable[..., None], args: Any) -> None:
     cards = torch.accelerator.device_count()
     index = torch.accelerator.current_device_index() if cards > 1 else 0
-    plain(args)
+    # Choosing a GPU opens it, which takes some hundred MB from the rank that computes there.
+    with (
+        patch("torch.cuda.set_device", lambda *_: None),
+        patch("torch.xpu.set_device", lambda *_: None),
+    ):
+        plain(args)
     newest_arguments[:] = [args]
     use_one_card(args, index)
 
@@ -37,5 +42,6 @@ def _note(plain: Callable[..., None], args: Any) -> None:
 def use_one_card(args: Any, index: int) -> None:
     """By themselves, TrainingArguments choose card 0, and count a batch for every card."""
     if torch.accelerator.device_count() > 1 and args.device.type != "cpu":
-        torch.accelerator.set_device_index(index)
+        if torch.accelerator.current_device_index() != index:
+            torch.accelerator.set_device_index(index)
         internals.set_only_device(args, torch.device(args.device.type, index))
