@@ -171,6 +171,11 @@ def node_number(node: Any) -> int:
     return getattr(node, "_sequence_nr", lambda: -1)()
 
 
+def run_last(node: Any) -> None:
+    """Have autograd prefer any other node that is ready. Only speed may depend on this."""
+    getattr(node, "_set_sequence_nr", lambda _: None)(0)
+
+
 def view_base(tensor: torch.Tensor) -> torch.Tensor | None:
     """The tensor of which this one is a view, if any."""
     return getattr(tensor, "_base", None)

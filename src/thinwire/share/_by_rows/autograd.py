@@ -19,7 +19,12 @@ from typing import Any
 
 import torch
 
-from thinwire._base.torch_internals import gradient_hooks, next_node_number, queue_callback
+from thinwire._base.torch_internals import (
+    gradient_hooks,
+    next_node_number,
+    queue_callback,
+    run_last,
+)
 from thinwire.share import _time
 from thinwire.share._by_rows.batch_norm import Tape, coupling, joint_norms, taped_norms, uses_behind
 from thinwire.share._by_rows.division import CallPlan, Division, Outputs, Rows, relative_error
@@ -41,6 +46,7 @@ from thinwire.share._pool.pending import Pending, Reply
 from thinwire.share._pool.replicas import Replica
 from thinwire.share._pool.workload import Workload
 from thinwire.share._script.bulk import gradients_of, set_gradients
+from thinwire.share._script.data_parallel import is_chunked
 from thinwire.share._script.devices import finished
 from thinwire.share._script.following import flat_statistics, merge_statistics
 from thinwire.share._script.full_gpu import unless_full
@@ -173,6 +179,8 @@ class DividedCall:
         sources = [x for inputs in self.division.parts[1:] for x in sources_of(inputs)]
         try:
             token = _Receive.apply(handover, *state.params, *sources, *self._whole_sources)
+            if is_chunked(state):  # whose threads number their nodes from 0, so these seem older
+                run_last(token.grad_fn)
             self._began = finished(state.device)
             self._first_node = next_node_number()
             with self._joining_norms(handover), pinned(self._plan.pins):

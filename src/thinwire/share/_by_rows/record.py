@@ -79,7 +79,7 @@ class Recording:
         self._outputs = Sketch.of({})
         self._positions: dict[int, _OutputView] = {}
         self._hooked: set[int] = set()
-        self._nodes = range(0)
+        self._earlier = {leaf.grad_fn for leaf in leaves}
         self._grad_outputs: dict[int, torch.Tensor] = {}
         self._awaited: set[Edge] | None = None
         self._depth = 0
@@ -87,10 +87,9 @@ class Recording:
         check.recorded_by(self)
         torch.clear_autocast_cache()  # or the call would share its casts with an earlier one
 
-    def note_outputs(self, outputs: Sequence[torch.Tensor], nodes: range) -> None:
-        """After the call, whose graph has the nodes of these numbers."""
+    def note_outputs(self, outputs: Sequence[torch.Tensor]) -> None:
+        """After the call."""
         torch.clear_autocast_cache()
-        self._nodes = nodes
         with self._check.recording():
             self._outputs = sketch_outputs(outputs)
             for index, output in enumerate(outputs):
@@ -138,11 +137,12 @@ class Recording:
         self._check.close()
 
     def _walk(self, edges: Iterable[Edge]) -> Iterator[Any]:
+        """The call's nodes. Their numbers don't tell, since each thread counts for itself."""
         pending = [node for node, _ in edges]
-        seen = set()
+        seen = set(self._earlier)
         while pending:
             node = pending.pop()
-            if node is not None and node not in seen and node_number(node) in self._nodes:
+            if node is not None and node not in seen and node.next_functions:
                 seen.add(node)
                 pending += [child for child, _ in node.next_functions]
                 yield node

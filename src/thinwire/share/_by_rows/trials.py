@@ -30,6 +30,7 @@ from thinwire.share._checking.veto import Veto
 from thinwire.share._errors import InconclusiveError, UndividableError
 from thinwire.share._joiner.trials import CutTrials, Trial
 from thinwire.share._joiner.worker import Worker
+from thinwire.share._script.data_parallel import ONE_GPU_EACH, chunking_of, with_chunking
 from thinwire.share._script.marks import alike, name_of
 from thinwire.share._script.rows import RAGGED, Cut, Weighting, agree, cuts_of, weightings_of
 from thinwire.share._script.state import State
@@ -62,9 +63,15 @@ class CallTrials(CutTrials[CallOutcome, CallPlan]):
     def __init__(self, worker: Worker, state: State, call: CheckedCall):
         super().__init__(worker, state, call.batch, call.plan)
         self._call = call
+        # DataParallel changes nothing if the rows are independent, and would hide that they aren't.
+        self._is_chunked = chunking_of(worker.model)[0] > 1
+        self._model = with_chunking(worker.model, 1, 0)
 
     def run(self, terms: Terms) -> None:
         """Find a cut, or raise an UndividableError that says why there is none."""
+        if self._is_chunked and self.worker.state.norms:
+            reason = "under DataParallel, its batch norm sees the samples of each GPU"
+            raise UndividableError(reason, ONE_GPU_EACH)
         inputs = self.batch
         known = self.plan.cut
         cuts = dict(enumerate([known] if known else cuts_of(inputs, in_trainer=False)))
@@ -94,14 +101,14 @@ class CallTrials(CutTrials[CallOutcome, CallPlan]):
     ) -> CallProbe:
         """Without `grad_outputs`, this is only the forward pass."""
         task = dataclasses.replace(self._call.task, inputs=inputs)
-        call = CallPass(self.worker.model, self.state, task)
+        call = CallPass(self._model, self.state, task)
         return probe(call, lambda _: grad_outputs or {}, cut, low)
 
     def probe_whole(self, batch: Inputs, cut: Cut) -> CallProbe:
         """Both passes, with random gradients for the outputs that the script uses."""
         call = self._call
         task = dataclasses.replace(call.task, inputs=batch)
-        whole = probe_at_random(self.worker.model, self.state, task, call.used, call.scale, cut)
+        whole = probe_at_random(self._model, self.state, task, call.used, call.scale, cut)
         if not whole.is_finite or not whole.gradients.rows.any():
             raise InconclusiveError
         return whole
@@ -121,6 +128,9 @@ class CallTrials(CutTrials[CallOutcome, CallPlan]):
             _compare_effects(self.state, other, other_parts)
         options = self._options(division, whole, parts, counted)
         candidate.merges = self._with_equal_gradients(division, whole, options)
+        if self._is_chunked and not all(isinstance(merge, Rows) for merge in candidate.merges):
+            reason = "under DataParallel, it returns a loss or another value for each GPU"
+            raise UndividableError(reason, ONE_GPU_EACH)
         # Only now, since returning such a value doesn't help a call that also combines its rows.
         _compare_effects(self.state, whole, parts)
         candidate.effects = list(dict.fromkeys([*candidate.effects, *whole.effects]))

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from thinwire._base.torch_internals import FOR_SPLIT_BATCHES, next_node_number
+from thinwire._base.torch_internals import FOR_SPLIT_BATCHES
 from thinwire.share import _time
 from thinwire.share._by_rows.autograd import Tally
 from thinwire.share._by_rows.record import Recording
@@ -171,7 +171,6 @@ class ByRows:
         self._replicas.expect(tally.works[pool.name], call.device)
         strategy = CallByRows(splitter, call.model, call.inputs, tally)
         start = pool.timeline.moment(call.device)
-        first_node = next_node_number()
         divided = None
         if splitter.outputs.used and splitter.workload.may_share():
             divided = self._divide(call, strategy, start)
@@ -185,7 +184,7 @@ class ByRows:
         recording = strategy.recording
         ended = finished(call.device) if recording else _time.now()
         if recording:
-            recording.note_outputs(tensors, range(first_node, next_node_number()))
+            recording.note_outputs(tensors)
         record = _RowsRecord(
             splitter=weakref.ref(splitter),
             tally=tally,

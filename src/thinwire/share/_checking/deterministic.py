@@ -21,6 +21,7 @@ from thinwire._base.torch_internals import (
 from thinwire.share._checking.noise import epsilon_of_result
 from thinwire.share._checking.sketch import Sketch, gradient_name
 from thinwire.share._errors import UndividableError
+from thinwire.share._script.data_parallel import without_threads
 from thinwire.share._script.marks import SMALL, Array, Path, name_of
 from thinwire.share._script.random import global_seed, python_generators, seed_torch, seeded
 from thinwire.share._script.state import State
@@ -194,6 +195,7 @@ def held_still(
         seeded(_LOW_SEED if low else 0, state.device),
         register_optimizer_step_pre_hook(refuse_step),
         torch.compiler.set_stance("force_eager"),
+        without_threads(),
         still,
     ):
         seed_torch(_TORCH_SEED, state.device)

@@ -27,6 +27,7 @@ from thinwire.share._errors import (
 from thinwire.share._joiner.exchange import Answer, CancelledError, EffectsError, Exchange
 from thinwire.share._joiner.terminal import Terminal
 from thinwire.share._joiner.worker import Worker
+from thinwire.share._script.data_parallel import with_chunking
 from thinwire.share._script.devices import (
     describe_device,
     forbid_spilling,
@@ -261,7 +262,14 @@ class Session:
         if not free:  # another fold, while the script keeps the earlier ones
             free = [copy.deepcopy(unwrapped(modules[0]))]
             modules += free
-        worker = self._workers[offer.model] = Worker(free[0], trainer)
+        model = free[0]
+        if trainer is None:
+            model = with_chunking(model, *offer.chunking)
+        else:
+            trainer.model_wrapped = with_chunking(trainer.model_wrapped, *offer.chunking)
+            if max(1, trainer.args.n_gpu) != offer.num_gpus:
+                trainer.args._n_gpu = offer.num_gpus
+        worker = self._workers[offer.model] = Worker(model, trainer)
         state = worker.state
         log.note_environment(describe_device(state.device))
         forbid_spilling(state.device)

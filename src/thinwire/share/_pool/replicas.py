@@ -28,6 +28,7 @@ from thinwire.share._memory.copies import lock_pages
 from thinwire.share._pool.feed import Buffers, Feed, Update
 from thinwire.share._pool.pool import Pool
 from thinwire.share._pool.reasons import Certainty
+from thinwire.share._script.data_parallel import chunking_of
 from thinwire.share._script.devices import free_memory, spare_memory
 from thinwire.share._script.following import MAX_DIGESTS, Follower, History
 from thinwire.share._script.names import model_name
@@ -104,7 +105,10 @@ class Replicas:
         self.is_exact = True
         self.holder: Callable[[], Callable[[], bool] | None] = lambda: None
         self._number = next(_numbers)
-        self._trainer_class = type(state.roots["<trainer>"]).__name__ if self.in_trainer else ""
+        trainer: Any = state.roots.get("<trainer>")
+        self._trainer_class = type(trainer).__name__ if self.in_trainer else ""
+        self._chunking = chunking_of(trainer.model_wrapped if self.in_trainer else state.roots[""])
+        self._num_gpus = max(1, trainer.args.n_gpu) if self.in_trainer else 1
         self._first_structure = pool.first_structures.setdefault(state.roots[""], self.structure)
         self._replicas: dict[Peer, Replica] = {}
         self._layout: list[object] = []
@@ -131,6 +135,8 @@ class Replicas:
                     gone=pool.models_gone[-64:],
                     trainer_class=self._trainer_class,
                     has_new_layers=self.structure != self._first_structure,
+                    chunking=self._chunking,
+                    num_gpus=self._num_gpus,
                 )
                 self._replicas[peer] = Replica(peer, peer.ask(offer, [], MAX_DIGESTS, Accepted))
         return [replica for replica in self._replicas.values() if not replica.is_refused]

@@ -10,6 +10,7 @@ import torch
 
 from thinwire._base.torch_internals import FOR_SHARING, accumulation_hooks, find
 from thinwire.share._errors import UndividableError, UnfitError
+from thinwire.share._script.data_parallel import ONE_GPU_EACH, has_chunks
 from thinwire.share._script.state import State
 from thinwire.share._script.trees import tensors_of
 
@@ -35,6 +36,8 @@ def refuse_unfit(state: State) -> None:
         raise UnfitError(*_STEPS_IN_BACKWARD)
     if not all(map(operator.attrgetter("is_leaf"), state.params)):
         raise UnfitError("its weights are computed from other weights")
+    if state.norms and has_chunks(state.modules.values()):  # joiners follow only an outer wrapper
+        raise UnfitError("it has batch norm, and DataParallel around a part of it", ONE_GPU_EACH)
     if state.hooked:
         raise UnfitError(
             f"the script's hook on {state.hooked[0] or 'it'} would see only some of the samples",

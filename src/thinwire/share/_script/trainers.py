@@ -7,8 +7,10 @@ from typing import Any
 from torch import nn
 
 from thinwire.share._errors import UndividableError
+from thinwire.share._script.data_parallel import chunking_of
 from thinwire.share._script.modules import read_modules, unwrapped
 from thinwire.share._script.placeholders import original_of
+from thinwire.share._script.rows import Cut, cuts_of
 from thinwire.share._script.state import State
 
 ACCUMULATE = "With gradient_accumulation_steps of 2 or more, whole micro-batches could be shared"
@@ -43,6 +45,19 @@ def trainer_state(trainer: Any) -> State:
         others["trainer.optimizer"] = nn.ParameterList(strays)
     untrained = known - own - stepped.keys()
     return State({"": model, **others, "<trainer>": trainer}, untrained)
+
+
+def cuts_for(trainer: Any, batch: Any) -> list[Cut]:
+    """A micro-batch's `cuts_of`. Under DataParallel, a piece has the same rows of each chunk.
+
+    The Trainer takes the mean of the chunks' losses, so unequal chunks would weigh rows wrongly.
+    """
+    num_chunks, _ = chunking_of(trainer.model_wrapped)
+    cuts = [
+        Cut(cut.dims, tuple(num_chunks * stacked for stacked in cut.stacked))
+        for cut in cuts_of(batch, in_trainer=True)
+    ]
+    return [cut for cut in cuts if cut.count(batch) > 1]
 
 
 def scale_of(trainer: Any) -> float:

@@ -25,13 +25,14 @@ from thinwire.share._pool.checks import Check
 from thinwire.share._pool.pending import Pending
 from thinwire.share._pool.replicas import Replica
 from thinwire.share._pool.workload import Workload
+from thinwire.share._script.data_parallel import chunking_of
 from thinwire.share._script.devices import finished
 from thinwire.share._script.gradients import through_hooks
 from thinwire.share._script.marks import Path, name_of
 from thinwire.share._script.random import seeded
-from thinwire.share._script.rows import common_weights, cost_of, cuts_of, trial_parts
+from thinwire.share._script.rows import common_weights, cost_of, trial_parts
 from thinwire.share._script.state import State
-from thinwire.share._script.trainers import ACCUMULATE
+from thinwire.share._script.trainers import ACCUMULATE, cuts_for
 from thinwire.share._script.trees import outline, tensors_of
 from thinwire.share._trainer.check import CheckedBatch, run_recorded
 from thinwire.share._trainer.effects import Record, is_number_mark, merged, verify_records
@@ -113,6 +114,10 @@ class Training:
             return 1
         return max(1, self.plan.cut.count(batch))
 
+    def most_rows(self, batch: Any) -> int:
+        """The most that any candidate for a cut would count."""
+        return max([1, *(cut.count(batch) for cut in cuts_for(self.trainer, batch))])
+
     def weights(self, batch: Any, rows: Sequence[range]) -> tuple[list[Any], list[float] | None]:
         """A micro-batch's pieces, and their losses' factors. None if those are in doubt."""
         plan = self.plan
@@ -178,7 +183,9 @@ class MicroBatches:
         index = self._suspect
         if index is None:
             left = range(self.start, len(batches))
-            index = min(left, key=lambda i: (not cuts_of(batches[i], True), cost_of(batches[i])))
+            index = min(
+                left, key=lambda i: (self.training.most_rows(batches[i]) < 2, cost_of(batches[i]))
+            )
         batch = batches[index]
         is_same = outline(batch) == self.training.batch_outline
         plan = self.plan if is_same else dataclasses.replace(self.plan, cut=None)
@@ -188,7 +195,7 @@ class MicroBatches:
         piece = PieceTask(inputs=batch, is_last=index == len(batches) - 1)
         task = dataclasses.replace(self.task, pieces=[piece])
         allowed = {path for path, mark in state.marks.items() if is_number_mark(mark)}
-        rows = _most_rows_of(batch)
+        rows = self.training.most_rows(batch)
         adopt = functools.partial(self.training.adopt, outline(batch), allowed)
         if not is_brief:
             self._foresee_cuts(check.tested)
@@ -294,7 +301,7 @@ class MicroBatches:
 
     @functools.cached_property
     def _most_rows(self) -> list[int]:
-        return [_most_rows_of(batch) for batch in self.batches[self.start :]]
+        return [self.training.most_rows(batch) for batch in self.batches[self.start :]]
 
     def _seconds(
         self, rows: Sequence[int], costs: Sequence[float], speeds: Sequence[Speed]
@@ -359,16 +366,17 @@ class MicroBatches:
         """Why the step has only one piece, if that is so."""
         training = self.training
         args = training.trainer.args
+        num_chunks, _ = chunking_of(training.trainer.model_wrapped)
         why_whole = self.plan.why_whole
         if args.gradient_accumulation_steps > 1:
             if is_checked and why_whole:
                 training.workload.pool.say_once(f"micro-batches are assigned whole: {why_whole}")
         elif why_whole:
             return UndividableError(why_whole, ACCUMULATE)
-        elif args.train_batch_size < 2 * training.workload.replicas.least_rows:
+        elif args.train_batch_size < 2 * training.workload.replicas.least_rows * num_chunks:
             return UndividableError("its batch is too small to divide", ACCUMULATE)
         elif is_checked and self.plan.cut is None:  # packed into one row, or an epoch's last
-            if cuts_of(self.batches[0], True):
+            if training.most_rows(self.batches[0]) > 1:
                 raise DoubtError
             if training.trainer.state.global_step > 2:
                 return UndividableError("its batch has one sample", ACCUMULATE)
@@ -486,10 +494,6 @@ class MicroBatches:
         accumulate(params, gradients_in(spans, request.packets, params, self.task.scale))
         self._adding += _time.now() - arrived
         return list(map(PieceResult, losses, done.records, request.tensors[1]))
-
-
-def _most_rows_of(batch: Any) -> int:
-    return max([1, *(cut.count(batch) for cut in cuts_of(batch, True))])
 
 
 def _refuse_new_effects(state: State, task: StepTask) -> None:

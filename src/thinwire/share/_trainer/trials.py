@@ -20,8 +20,9 @@ from thinwire.share._joiner.trials import CutTrials, Trial
 from thinwire.share._joiner.worker import Worker
 from thinwire.share._script.devices import is_usable
 from thinwire.share._script.marks import Drawn, is_in_place, name_of
-from thinwire.share._script.rows import Cut, Weighting, agree, cuts_of, weightings_of
+from thinwire.share._script.rows import Cut, Weighting, agree, weightings_of
 from thinwire.share._script.state import State
+from thinwire.share._script.trainers import cuts_for
 from thinwire.share._trainer.effects import Record, classify, merged, mismatch
 from thinwire.share._trainer.extremes import examine, is_measure, noting_stores, stored_name
 from thinwire.share._trainer.plan import StepPlan, shares_of
@@ -59,7 +60,7 @@ class StepTrials(CutTrials[Record, StepPlan]):
     def run(self, terms: Terms) -> None:
         """Raise an UndividableError unless micro-batches may be dealt. Then search for a cut."""
         plan = self.plan
-        candidates = list(enumerate(cuts_of(self.batch, in_trainer=True)))
+        candidates = list(enumerate(cuts_for(self.worker.trainer, self.batch)))
         candidates.sort(key=lambda candidate: candidate[1] != plan.cut)
         safe = [x for x in candidates if x[0] not in terms.fatal_cuts and not plan.why_whole]
         self.announce(safe[0][0] if safe else None)

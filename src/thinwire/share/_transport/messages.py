@@ -63,6 +63,8 @@ class Offer(Message, kw_only=True):
     Attributes:
         trainer_class: The name of the class of the model's Trainer, if it has one.
         has_new_layers: Whether the same model has trained with another structure before.
+        chunking: The model's `chunking_of`.
+        num_gpus: The number of GPUs by which its Trainer scales losses, and at least 1.
     """
 
     model: int
@@ -71,6 +73,8 @@ class Offer(Message, kw_only=True):
     gone: list[int]
     trainer_class: str = ""
     has_new_layers: bool = False
+    chunking: tuple[int, int] = (1, 0)
+    num_gpus: int = 1
 
 
 class Work(Message, kw_only=True):
