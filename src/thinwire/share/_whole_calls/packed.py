@@ -9,7 +9,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 
 import torch
 
-from thinwire._base.torch_internals import storage_users
+from thinwire._base.torch_internals import copy_each, storage_id, storage_users
 from thinwire.share._script.trees import plain_data
 from thinwire.share._transport.buckets import GROUP, Span, note_packed, spans_of
 
@@ -42,6 +42,7 @@ class Packing:
             spans = spans_of([x.shape for x in weights], [x.dtype for x in weights], full)
             self._spans += [([indices[x] for x in span.members], span) for span in spans]
         self.firsts = [indices[0] for indices, _ in self._spans]
+        self._blocks = _blocks_of(params)
         self._addresses: list[int] = []
         self._pieces: list[list[torch.Tensor]] = []
 
@@ -67,6 +68,20 @@ class Packing:
                 back = order and sorted(range(len(order)), key=order.__getitem__)
                 weights[index] = weight.permute(back) if back else weight
         return [weights[index] for index in range(len(weights))]
+
+    def in_blocks(self, weights: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+        """These weights, with copies for those that must lie in one block as the parameters do.
+
+        cuDNN needs that of an RNN. It would warn, and keep a copy for each use of the layer.
+        """
+        weights = list(weights)
+        for size, offsets in self._blocks:
+            values = [weights[index] for index in offsets]
+            block = values[0].new_zeros(size)
+            for value, (index, offset) in zip(values, offsets.items(), strict=True):
+                weights[index] = block.as_strided(value.shape, value.stride(), offset)
+            copy_each([weights[index] for index in offsets], values)
+        return weights
 
     def _pieces_of(self, indices: list[int], span: Span) -> list[torch.Tensor]:
         """Flat views of a vector's weights, and its padding. Empty if a weight has no such view."""
@@ -97,6 +112,7 @@ class Buffer:
 
     def __init__(self, packing: Packing, vectors: list[torch.Tensor]):
         self.vectors = vectors
+        self._packing = packing
         for vector in vectors:
             note_packed(vector)
         self._views = packing.split(vectors)
@@ -110,7 +126,7 @@ class Buffer:
 
     def lend(self) -> Weights:
         """The weights. They keep their values for as long as this list is held."""
-        weights = Weights(self._views)
+        weights = Weights(self._packing.in_blocks(self._views))
         self._lent = weakref.ref(weights)
         return weights
 
@@ -140,6 +156,21 @@ class WeightCopies:
         self._places: list[tuple[int, int]] = []
         self._packing: Packing | None = None
         self._kept: Buffer | None = None
+
+
+def _blocks_of(params: Sequence[torch.Tensor]) -> list[tuple[int, dict[int, int]]]:
+    """Each block of a GPU that several weights fill: its size, and their offsets by position."""
+    sharing: dict[tuple[int, torch.dtype], dict[int, int]] = defaultdict(dict)
+    for index, data in enumerate(map(plain_data, params)):
+        if data.is_cuda and data.is_contiguous():
+            sharing[storage_id(data), data.dtype][index] = int(data.storage_offset())
+    blocks = []
+    for (_, dtype), offsets in sharing.items():
+        size = params[next(iter(offsets))].untyped_storage().nbytes() // dtype.itemsize
+        # An RNN without biases has zeros in their place.
+        if len(offsets) > 1 and 2 * sum(params[index].numel() for index in offsets) >= size:
+            blocks.append((size, offsets))
+    return blocks
 
 
 def _memory_order(tensor: torch.Tensor) -> list[int] | None:
