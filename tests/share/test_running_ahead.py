@@ -58,6 +58,14 @@ def train(lab, folder, every, window=1, encoding=0.0, slower_at=None):
 )
 def test_no_step_or_check_is_charged_for_the_backlog(lab, tmp_path, every, window, encoding):
     result = train(lab, tmp_path, every, window, encoding)
-    print("FIG", result.gain, result.python["seconds"], result.shared["seconds"], result.figures)
-    result.is_pythons(part=0.2)
+    result.is_pythons(part=0.15)
+    assert result.gain > 1.2
     assert "take longer" not in result.output
+    assert result.figures["seconds_alone"] == pytest.approx(result.python["seconds"], rel=0.03)
+
+
+def test_a_doubt_waits_for_the_gpus_times_of_the_steps_alone(lab, tmp_path):
+    """Both GPUs become slower, so the shared steps lose only against the old timings."""
+    result = train(lab, tmp_path, every=12, slower_at=40)
+    assert "take longer" not in result.output
+    assert result.gain > 1.3

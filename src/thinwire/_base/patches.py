@@ -280,6 +280,7 @@ register(
         "to end a waiting backward pass before a frozen weight changes",
     ),
     Row("torch.nn.DataParallel", "parallel_apply", "to check a pass without its dropout"),
+    Row("torch.nn.DataParallel", "__init__", "to leave out the GPUs that a joiner doesn't have"),
     Row("torch", "batch_norm", "to give batch norm the statistics of all machines' samples"),
     Row("torch.autograd", "backward grad", "to see which calls a loss comes from"),
     Row("torch.optim.Optimizer", "__init__", "to tell a library's self-test from the training"),

@@ -30,8 +30,8 @@ from thinwire.share._script.trees import dense_tensors, plain_data
 _LOW_SEED = 1751
 """With it, Python's and numpy's first numbers are below 0.02."""
 
-_TORCH_SEED = 0x7A1D_93C5_4E0B
-"""No script chooses this seed, so a generator that has another one is under the script's control."""
+_TORCH_SEED = 0x7A1D_93C5
+"""No script chooses this seed, so a generator with another one is under the script's control."""
 
 
 class DeterministicMode(TorchDispatchMode):

@@ -91,6 +91,17 @@ class Joiner:
             plain(module, *args, **kwargs)
             self._built[id(module)] = module
 
+        def on_own_gpu(
+            plain: Callable[..., None],
+            wrapper: Any,
+            module: Any,
+            device_ids: Any = None,
+            output_device: Any = None,
+            dim: int = 0,
+        ) -> None:
+            plain(wrapper, module, dim=dim)  # the GPUs that the script names are the first host's
+
+        self._hooks.enter_context(patch("torch.nn.DataParallel.__init__", on_own_gpu))
         self._hooks.callback(Watcher(self._on_call, lambda *_: self._stay()).close)
         for name in ("__init__", "__setstate__"):
             self._hooks.enter_context(patch(f"torch.nn.Module.{name}", note))

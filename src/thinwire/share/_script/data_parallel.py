@@ -1,7 +1,7 @@
 """`nn.DataParallel`, which cuts each batch into one *chunk* for each GPU of a PC.
 
 That changes what a model computes: it returns one loss for each chunk, and batch norm sees one
-chunk. So a joiner cuts a batch into the first host's chunks, whatever GPUs it has itself.
+chunk. So a joiner cuts a batch into the first host's chunks, although it has only one device.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from thinwire.share._script.modules import unwrapped
 from thinwire.share._script.state import State
 from thinwire.share._script.trees import tensors_of, with_tensors
 
-ONE_GPU_EACH = "Starting with --devices all, which gives each GPU a process of its own, would help"
+ONE_GPU_EACH = "Leaving DataParallel out, and starting with --devices all, would help"
 
 
 def chunking_of(model: nn.Module) -> tuple[int, int]:
@@ -79,11 +79,6 @@ class _OnOneDevice(nn.DataParallel):
         self.module = module
         self.device_ids = [0] * count
         self.dim = dim
-
-    def __getattr__(self, name: str) -> Any:
-        # A first host with one GPU may have no wrapper, and its step may read `model.config`.
-        module = super().__getattr__("module")
-        return module if name == "module" else getattr(module, name)
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         count = len(self.device_ids)
