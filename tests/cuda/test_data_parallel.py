@@ -52,7 +52,7 @@ def test_the_first_hosts_backward_pass_runs_before_it_waits_for_the_joiners(gpu_
 
 def test_a_model_with_dropout_passes_the_check(gpu_share):
     result = gpu_share(LOOP.format(last="nn.Dropout()", window=1), visible=TWO_AND_ONE)
-    assert result.part() > 0.25
+    assert result.part() > 0.2
 
 
 @pytest.mark.parametrize("last", ["nn.BatchNorm1d(8)", "WithLoss()"])

@@ -48,6 +48,15 @@ def test_the_run_says_so_where_the_batches_differ(gpu_share, loop, visible, plac
     assert OTHER_BATCHES.format(place) in result.output
 
 
+@pytest.mark.parametrize("without_gpu", ["first", "bob"])
+def test_a_generator_that_the_model_holds_reaches_another_kind_of_device(gpu_share, without_gpu):
+    script = ENCODER.replace("device=device", "device=device, generator=net.generator")
+    loop = "net.generator = torch.Generator(device); train(window=2)"
+    result = gpu_share(script, loop, visible={without_gpu: ""})
+    assert result.part() > 0.2
+    assert result.shared["records"] == result.python["records"]
+
+
 NOISY = """
 class Net(nn.Linear):
     def forward(self, x, seeds):

@@ -7,6 +7,7 @@ import io
 import itertools
 import pickle
 import types
+import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum
 from typing import Any
@@ -124,6 +125,8 @@ class _Pickler(pickle.Pickler):
             raise pickle.PicklingError("a module is among the inputs")
         if isinstance(obj, torch.device):
             return None, obj.type == self._device.type, False
+        if isinstance(obj, torch.Generator):  # whose state fits only its own kind of device
+            return obj.device.type, obj.get_state().numpy().tobytes()
         if not isinstance(obj, torch.Tensor):
             return None
         if obj.layout != torch.strided:
@@ -162,6 +165,8 @@ class _Unpickler(pickle.Unpickler):
         if isinstance(pid[0], torch.Tensor):
             sparse = torch.sparse_coo_tensor(*pid[:3], check_invariants=False).coalesce()
             return sparse.to_sparse(layout=getattr(torch, pid[3].removeprefix("torch.")))
+        if isinstance(pid[0], str):
+            return self._generator(*pid)
         index, beside_model, requires_grad = pid
         place = self._device if beside_model else torch.device("cpu")
         if index is None:
@@ -169,6 +174,12 @@ class _Unpickler(pickle.Unpickler):
         if beside_model is None:
             return self._tensors[index]
         return self._tensors[index].to(place, copy=True).requires_grad_(requires_grad)
+
+    def _generator(self, kind: str, state: bytes) -> torch.Generator:
+        generator = torch.Generator("cpu" if kind == "cpu" else self._device)
+        if generator.device.type != kind:  # so it draws other numbers, as dropout does there
+            return generator.manual_seed(zlib.crc32(state))
+        return generator.set_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))
 
 
 def as_bytes(tensor: torch.Tensor) -> torch.Tensor:
