@@ -296,6 +296,7 @@ register(
     Row("builtins", "__import__", "to import at full speed while a joiner's script is traced"),
     Row("rich.live.Live", "start", "to end a script's progress bars on a joiner", "skip"),
     Row("transformers.Trainer", "train get_batch_samples training_step", "to assign micro-batches"),
+    Row("transformers.TrainingArguments", "n_gpu", "to scale a joiner's loss as the first host's"),
     Row("transformers.Trainer", "log", "to log on the first host what a joiner's batches log"),
     Row(
         "transformers.Trainer",

@@ -15,6 +15,7 @@ from torch import nn
 
 from thinwire._base import log
 from thinwire._base.observing import one_line
+from thinwire._base.patching import substitute
 from thinwire.share import _time
 from thinwire.share._errors import (
     SEPARATE_STAGES,
@@ -268,7 +269,8 @@ class Session:
         else:
             trainer.model_wrapped = with_chunking(trainer.model_wrapped, *offer.chunking)
             if max(1, trainer.args.n_gpu) != offer.num_gpus:
-                trainer.args._n_gpu = offer.num_gpus
+                target = "transformers.TrainingArguments.n_gpu"
+                substitute(target, property(lambda _: offer.num_gpus), on=type(trainer.args))
         worker = self._workers[offer.model] = Worker(model, trainer)
         state = worker.state
         log.note_environment(describe_device(state.device))
