@@ -20,6 +20,7 @@ from thinwire.tasks import load_task
         ("--seeds 7,", ("shakespeare", "three-pcs", 1)),
         ("three-pcs-vpn --methods ddp", ("shakespeare", "three-pcs-vpn", 1)),
         ("office --task shakespeare", ("shakespeare", "office", 1)),
+        ("uneven-hosts", ("characters", "uneven-hosts", 1)),
         ("--task digits", ("digits", "office", 3)),
         ("--cluster lab.toml", ("digits", "lab.toml", 3)),
         ("lab.toml", ("digits", "lab.toml", 3)),
@@ -60,3 +61,20 @@ def test_the_winner_trains_on_and_the_report_keeps_its_text(thinwire, monkeypatc
     assert task.evaluate(model)[1] == pytest.approx(run.evals[-1].loss, rel=1e-4)
     model.load_state_dict(torch.load(tmp_path / "out/model.pt"))
     assert task.evaluate(model)[1] == pytest.approx(sample.loss, rel=1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+def test_the_published_methods_on_uneven_hosts_show_their_loss_and_who_waited(thinwire, tmp_path):
+    line = "uneven-hosts -s train.epochs=0.008 -s train.evals=1 --target loss --processes 1"
+    code, _, err = thinwire("compare", *line.split(), "--out", "out")
+    assert code == 0, err
+    runs = {run.start.label: run for run in read_record(tmp_path / "out").runs}
+    assert list(runs) == list(example.UNEVEN_TUNED)
+    assert all(run.evals[-1].loss < run.evals[0].loss for run in runs.values())
+    fast, *_, slowest = runs["lags"].activity
+    assert sum(fast.wait) > 2 * sum(slowest.wait)
+    assert runs["adsp"].time < runs["ddp"].time
+    page = (tmp_path / "out/report.html").read_text("utf-8")
+    assert "Replay" in page
+    assert page.count(">slowest<") >= len(runs) - 1

@@ -11,10 +11,11 @@ import torch
 from torch import nn
 
 from thinwire.tasks import Digits, Task, Text
+from thinwire.tasks._characters import Characters
 from thinwire.testing.toys import DropoutMoons, Exploding, Moons, Poisoned, Quadratic
 
 TASKS = [Digits(train_limit=100), Moons(), DropoutMoons(), Exploding(), Poisoned(), Quadratic()]
-TASKS += [Text(train_limit=100, context=4, width=16, depth=1)]
+TASKS += [Text(train_limit=100, context=4, width=16, depth=1), Characters(train_limit=100)]
 every_task = pytest.mark.parametrize("task", TASKS, ids=lambda task: task.name)
 
 

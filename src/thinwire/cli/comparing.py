@@ -43,6 +43,7 @@ _SCRIPT_OPTIONS = ("what", "cluster", "methods", "target", "workers", "out")
 _NEXT = f"""
 Next:
   thinwire compare {example.SLOW_CLUSTER}   # a slower network
+  thinwire compare {example.UNEVEN_CLUSTER}    # the published methods
   thinwire compare train.py        # your script
   thinwire plan -h                 # your model and machines"""
 
@@ -89,7 +90,7 @@ def compare(
         str,
         typer.Option(
             help="The number of seeds, such as 3, or a list of seeds, such as 7,8,9. "
-            f"Default: 1 for {example.TASK}, otherwise 3."
+            f"Default: 1 for {example.TASK} and {example.UNEVEN_TASK}, otherwise 3."
         ),
     ] = "",
     target: TargetOption = "",
@@ -128,6 +129,8 @@ def compare(
 
         thinwire compare
 
+        thinwire compare uneven-hosts
+
         thinwire compare three-pcs --methods alone,ddp,streaming
 
         thinwire compare mine.toml --task cifar10 --data ~/cifar --seeds 1
@@ -135,8 +138,9 @@ def compare(
         thinwire compare mine.toml train.py --methods alone,ddp,diloco
 
     Without arguments, or with a three-pcs preset, the default task is shakespeare, a small language
-    model. With any other cluster it is digits. If you give methods, settings or a target but no
-    cluster, the defaults are the task digits and the cluster office.
+    model. With uneven-hosts it is characters, on which the published methods are compared. With
+    any other cluster it is digits. If you give methods, settings or a target but no cluster, the
+    defaults are the task digits and the cluster office.
     """
     cluster, command = cluster_and_script(what, cluster)
     if command or resume is not None:

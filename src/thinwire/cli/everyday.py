@@ -50,7 +50,7 @@ ConfigOption = Annotated[
 TaskOption = Annotated[
     str,
     typer.Option(
-        help="The task to train: digits, shakespeare, text, text-bytes, fashion-mnist, "
+        help="The task to train: digits, shakespeare, characters, text, text-bytes, fashion-mnist, "
         "cifar10, cifar10-resnet20, or your own as module:Class."
     ),
 ]

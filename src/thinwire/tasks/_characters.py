@@ -1,4 +1,4 @@
-"""A language model so small that a step takes well under a millisecond."""
+"""A language model so small that a step takes about a millisecond."""
 
 from __future__ import annotations
 
@@ -27,10 +27,14 @@ class Characters(Task):
     """An MLP of 25,161 weights predicts a character of Shakespeare from the eight before it.
 
     A sample has four characters in a row. The text and its held-out tenth are those of `Text`.
+
+    Args:
+        train_limit: take only the first samples.
     """
 
     name: ClassVar[str] = "characters"
     uses_rngs: ClassVar[tuple[str, ...]] = ()
+    train_limit: int | None = None
 
     def train_data(self) -> Split:
         """As `Task.train_data`: int64 of the shapes (n, 4, 8) and (n, 4)."""
@@ -60,7 +64,7 @@ class Characters(Task):
 
     @cached_property
     def _text(self) -> Text:
-        return _Passages(context=_CONTEXT + _TARGETS - 1)
+        return _Passages(context=_CONTEXT + _TARGETS - 1, train_limit=self.train_limit)
 
     @cached_property
     def _splits(self) -> list[Split]:

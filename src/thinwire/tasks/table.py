@@ -9,12 +9,14 @@ from typing import Any
 
 from thinwire._base.importing import import_user_module
 from thinwire.errors import InputError, nearest
+from thinwire.tasks._characters import Characters
 from thinwire.tasks.base import Task
 from thinwire.tasks.digits import Digits
 from thinwire.tasks.images import Cifar10, Cifar10ResNet20, FashionMnist
 from thinwire.tasks.text import Shakespeare, Text, TextBytes
 
 TASKS: dict[str, type[Task]] = {
+    "characters": Characters,
     "cifar10": Cifar10,
     "cifar10-resnet20": Cifar10ResNet20,
     "digits": Digits,

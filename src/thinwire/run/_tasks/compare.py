@@ -117,6 +117,9 @@ def with_defaults(
             base = replace(base, prompt=example.PROMPT)
         else:  # another text has other characters and losses
             base = replace(base, target=base.target or "loss")
+    elif task == example.UNEVEN_TASK:
+        published = tuple(example.UNEVEN_TUNED)
+        base = replace(base, cluster=example.UNEVEN_CLUSTER, methods=published, seeds=(0,))
     return replace(
         base,
         cluster=cluster or base.cluster,

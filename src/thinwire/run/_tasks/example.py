@@ -1,4 +1,4 @@
-"""The comparison that `thinwire compare` makes without arguments, and when it is meant."""
+"""The comparisons that come with `thinwire compare`, and when each is meant."""
 
 from __future__ import annotations
 
@@ -15,6 +15,23 @@ METHODS = (
     "sparseloco:pace=speed",
 )
 
+# The published methods on uneven hosts, as in benchmarks/published/time_to_loss.py.
+UNEVEN_TASK = "characters"
+UNEVEN_CLUSTER = "uneven-hosts"
+UNEVEN_TUNED = {
+    "alone": {"lr": 0.14, "epochs": 0.236},
+    "ddp": {"lr": 0.57, "epochs": 0.25},
+    "auto": {"lr": 0.57, "epochs": 0.262},
+    "ashl": {"lr": 0.28, "epochs": 0.303},
+    "adsp": {"lr": 0.4, "epochs": 0.311},
+    "diloco": {"lr": 0.57, "epochs": 0.271},
+    "lags": {"lr": 0.57, "epochs": 0.272},
+    "gtopk": {"lr": 0.4, "epochs": 0.264},
+    "odsgd": {"lr": 0.4, "epochs": 0.257},
+    "saps": {"lr": 0.4, "epochs": 0.282},
+}
+"""Its methods, with the rates and lengths at which all end at about the same loss."""
+
 
 def default_task(cluster: str, customized: bool) -> str:
     """The task of a comparison that names none.
@@ -29,4 +46,6 @@ def default_task(cluster: str, customized: bool) -> str:
     >>> default_task("", False), default_task("", True), default_task("three-pcs", True)
     ('shakespeare', 'digits', 'shakespeare')
     """
+    if cluster == UNEVEN_CLUSTER:
+        return UNEVEN_TASK
     return TASK if cluster in (CLUSTER, SLOW_CLUSTER) or not (cluster or customized) else "digits"

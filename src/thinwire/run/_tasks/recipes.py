@@ -3,7 +3,7 @@
 All methods had the same tuning budget on each task: `benchmarks/choosing/tune.py` tries the same
 grid of learning rates for each and takes the one with the earliest median time to the target. The
 figures are in benchmarks/RESULTS.md. `benchmarks/choosing/tune_example.py` does so for the task
-`shakespeare`.
+`shakespeare`, and `benchmarks/published/time_to_loss.py` for `characters`.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from thinwire.methods import load_method
+from thinwire.methods._fitting import RULES, Facts
 from thinwire.run._tasks import example
 
 DEFAULT_METHODS = (
@@ -35,6 +36,7 @@ _TEXT = {
 }
 
 RECIPES: Mapping[str, Mapping[str, Any]] = {
+    "characters": {"batch": 16, "epochs": 0.28, "evals": 20, "lr": 0.28, "decay": "cosine"},
     "digits": {"batch": 8, "epochs": 5.2, "momentum": 0.0, "lr": 0.1},
     "shakespeare": {
         **_TEXT,
@@ -68,7 +70,7 @@ _EXAMPLE_TUNED: Mapping[str, Mapping[str, Any]] = {
     },
 }
 
-TARGETS: Mapping[str, str] = {"digits": "0.95", "shakespeare": "loss 2.2"}
+TARGETS: Mapping[str, str] = {"characters": "loss 2.2", "digits": "0.95", "shakespeare": "loss 2.2"}
 """The accuracy or loss to which time is measured, by task."""
 
 
@@ -84,4 +86,13 @@ def recipes_for(task: str, *names: str) -> dict[str, Mapping[str, Any]]:
         tuned = load_method(name).tuned
         for settings, train in tuned.get(_TUNED_AS.get(task, task), tuned.get("*", {})).items():
             found[f"{name} {settings}".strip()] = train
+        if task == example.UNEVEN_TASK and name in example.UNEVEN_TUNED:
+            found[name] = example.UNEVEN_TUNED[name] | _as_in_a_script(name)
     return {**found, **_EXAMPLE_TUNED} if task == example.TASK else found
+
+
+def _as_in_a_script(name: str) -> dict[str, Any]:
+    """The settings that a bare name gets in a short training by SGD on four ranks."""
+    rule = RULES.get(load_method(name))
+    settings = rule(Facts(ranks=4)) if rule else {}
+    return {f"method.{key}": value for key, value in settings.items()}
