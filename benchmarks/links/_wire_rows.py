@@ -168,8 +168,8 @@ def _small() -> Iterator[Row]:
 
 
 def _hook() -> Iterator[Row]:
-    """DDP's own PowerSGD. Over gloo its processes stop after the first compressed step, and the
-    row is given up when its time is over."""
+    """DDP's own PowerSGD. With several buckets over gloo, its processes stop after the first
+    compressed step, and the row is given up when its time is over."""
     base = Row(group="hook", kind="ddp", method="", hosts=4, rate="100mbit", model="resnet20",
                real=True)  # fmt: skip
     yield _ddp(base, hook="powersgd")

@@ -31,8 +31,6 @@ DDP_BATCHES = 1600
 
 BASELINES = ("alone", "ddp", "powersgd")
 METHODS = (*BASELINES, "auto", "ashl", "adsp", "diloco", "lags", "gtopk", "odsgd", "saps")
-BY_SPEED = ("auto", "ashl", "adsp")
-"""The other methods' losses depend on the number of hosts, but not on their speeds."""
 POWERSGD_RANK = 2
 
 COLUMNS = ("equal", "uneven", "straggler", "eight")

@@ -22,6 +22,7 @@ from common._stored_rows import Row
 from common.netns import Lab
 from published._loss_cells import BASELINES, BATCH, DIVERGED, POWERSGD_RANK, TASK, Trial, cluster_of
 from thinwire.cluster.trace import Trace
+from thinwire.compress._native import kernels
 from thinwire.worker.batches import SampleStream
 
 FORK = multiprocessing.get_context("fork")
@@ -34,10 +35,11 @@ QUEUE = 0.5
 
 
 def import_for_ranks() -> None:
-    """Import what each rank would import before its clock starts, so that a fork starts at once."""
-    for module in ("torch._dynamo", "thinwire.cli.main", "thinwire.run._unedited.rank"):
-        importlib.import_module(module)
-    importlib.import_module("thinwire.report.html")
+    """Import what each rank would import, so that a fork starts at once."""
+    importlib.import_module("torch._dynamo")
+    for module in ("cli.main", "run._unedited.rank", "loop.record._recording", "report.html"):
+        importlib.import_module(f"thinwire.{module}")
+    kernels()
     TASK.train_data()
     gc.freeze()
 

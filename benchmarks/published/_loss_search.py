@@ -18,7 +18,7 @@ from collections.abc import Callable
 from typing import NamedTuple, TypeAlias
 
 from common._stored_rows import Row
-from published._loss_cells import BY_SPEED, DDP_BATCHES, DIVERGED, Cell, Trial
+from published._loss_cells import DDP_BATCHES, DIVERGED, Cell, Trial
 
 Run: TypeAlias = Callable[[Trial], Row]
 
@@ -28,6 +28,10 @@ FIRST_RATES = {"SGD": 0.2, "AdamW": 0.01}
 LARGEST_CORRECTION = 1.1
 MOST_RUNS = 4
 MOST_BATCHES = 4 * DDP_BATCHES
+
+
+class NotStoredError(LookupError):
+    """A run is needed that this command doesn't make."""
 
 
 class Target(NamedTuple):
@@ -87,7 +91,7 @@ class Search:
 
     def best_rate(self, cell: Cell) -> Trial:
         """The tuning trial with the lowest loss. Both of its neighbours have been tried."""
-        cell = _same_losses(cell)
+        cell = _tuned_as(cell)
         base = FIRST_RATES[cell.optimizer]
 
         def trial(power: int) -> Trial:
@@ -119,8 +123,8 @@ class Search:
 
     def simulated(self, cell: Cell) -> Arrival:
         trial = self.tuned(cell)
-        if cell.column != "eight" and _same_losses(cell) != cell:
-            trial = self.simulated(_same_losses(cell)).trial._replace(cell=cell)
+        if cell.column in ("equal", "straggler"):
+            trial = self.simulated(_tuned_as(cell)).trial._replace(cell=cell)
         return arrive(self._simulate, trial, self.target(cell))
 
     def real(self, cell: Cell) -> Arrival:
@@ -132,7 +136,8 @@ class Search:
         return self._simulate(trial)["loss"]
 
 
-def _same_losses(cell: Cell) -> Cell:
-    """The cell that is tuned for all those whose losses are the same."""
-    differs = cell.method in BY_SPEED or (cell.column == "eight" and cell.method != "alone")
-    return cell if differs else cell._replace(column="uneven")
+def _tuned_as(cell: Cell) -> Cell:
+    """The uneven hosts stand for all columns of four. Only the losses of `ashl`, `adsp` and `auto`
+    depend on the hosts' speeds at all."""
+    has_eight = cell.column == "eight" and cell.method != "alone"
+    return cell if has_eight else cell._replace(column="uneven")

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import argparse
 import functools
+import gc
 import subprocess
 import sys
 import tempfile
@@ -32,16 +33,13 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from common._stored_rows import Row, StoredRows
 from common.netns import isolate
-from published._loss_cells import BASELINES, DDP_BATCHES, REAL, Cell, Trial, all_cells, simulate
+from published._loss_cells import DDP_BATCHES, REAL, Cell, Trial, all_cells, simulate
 from published._loss_real import FORK, import_for_ranks, run_real
-from published._loss_search import REPORTED_SEED, Run, Search
+from published._loss_search import REPORTED_SEED, NotStoredError, Run, Search
+from published._loss_tables import pages
 
 HOUSE = Path(__file__).resolve().parents[2]
 RESULTS = HOUSE / "benchmarks/results/time_to_loss.jsonl"
-
-
-class NotStoredError(LookupError):
-    """A run is needed that this command doesn't make."""
 
 
 def stored(rows: StoredRows, kind: str, run: Run | None = None) -> Run:
@@ -71,7 +69,7 @@ def show(kind: str, trial: Trial, result: Row) -> None:
 def expected_cores(search: Search, cell: Cell) -> float:
     """The processor time that a real run takes in a second. The rest of it is sleep."""
     trial, result, _ = search.simulated(cell)
-    per_batch = 0.003 if cell.method in BASELINES else 0.005
+    per_batch = 0.002 if cell.method == "alone" else 0.008
     return per_batch * trial.batches / max(result["seconds"], 1)
 
 
@@ -109,7 +107,7 @@ def parse_options() -> argparse.Namespace:
     add("command", choices=["simulate", "real", "tables", "try"])
     add("cells", nargs="*", default=["*"])
     add("--again", action="store_true", help="discard these cells' reported runs first")
-    add("--cores", type=float, default=0.7, help="for real runs side by side; 0: one at a time")
+    add("--cores", type=float, default=1.0, help="for real runs side by side; 0: one at a time")
     add("--out", type=Path, help="keeps the real runs' output and reports")
     add("--lr", type=float, help="for `try`, in the place of the tuned rate")
     add("--batches", type=int, help="for `try`, in the place of the tuned length")
@@ -151,6 +149,7 @@ def main() -> None:
     """See the module."""
     options = parse_options()
     torch.set_num_threads(1)
+    gc.freeze()
     rows = StoredRows(options.results)
     if options.again:
         kind = "real" if options.command == "real" else "simulated"
@@ -171,6 +170,9 @@ def main() -> None:
             side_by_side(search.real, loads, options.cores)
         elif options.command == "try":
             try_cells(search, real, options)
+        else:
+            for page, text in pages(search).items():
+                page.write_text(text, "utf-8")
 
 
 if __name__ == "__main__":
