@@ -153,6 +153,13 @@ def test_windows_that_grow_during_a_nap_end_the_rest(share):
     assert has_shared(result)
 
 
+def test_longer_steps_end_a_nap_with_the_rest(share):
+    slower = "net.register_forward_hook(lambda *_: spend(0.03))\ntrain(net, 16, window=2)"
+    result = share(REST.replace("END", "5000") + slower)
+    assert 205 not in routed(result)
+    assert set(range(218, 232)).issubset(routed(result))
+
+
 def test_a_joiner_too_slow_for_offloading_does_not_keep_the_router_awake(share):
     script = """
         from thinwire.share._pool.workload import Workload

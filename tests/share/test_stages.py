@@ -46,11 +46,10 @@ class Costly(nn.Linear):
 
 @pytest.mark.slow
 @pytest.mark.distributed
-@pytest.mark.parametrize("seconds", [0.05, 0.012])  # a nap would outlast the shorter steps' rest
-def test_a_joiner_takes_part_in_a_costly_stage_after_a_cheap_one(lab, tmp_path, seconds):
-    script = f"""
+def test_a_joiner_takes_part_in_a_costly_stage_after_a_cheap_one(lab, tmp_path):
+    script = """
         optimizer = torch.optim.SGD(track(net := Costly(64, 64)).parameters(), 0.1)
-        for net.seconds in [1e-4] * 200 + [{seconds}] * 60:
+        for net.seconds in [1e-4] * 200 + [0.05] * 60:
             net(torch.randn(16, 64)).square().mean().backward()
             optimizer.step()
             optimizer.zero_grad()

@@ -206,9 +206,9 @@ def _stranger_line(process: psutil.Process, folder: Folder) -> str:
         parent = psutil.Process(process.ppid())
         if not words or (parent.cmdline(), parent.exe()) == (words, process.exe()):  # a fork
             return ""
-        if LEFT_ALONE in process.environ():  # a local joiner's helper, which can't leave a sign
+        if not has_loaded_torch(process):  # first, since a starting process shows no variables
             return ""
-        if not has_loaded_torch(process):
+        if LEFT_ALONE in process.environ():  # a local joiner's helper, which can't leave a sign
             return ""
         if not folder.sign_of(parent.pid).exists() and has_loaded_torch(parent):
             return ""  # a helper of one that is named
