@@ -102,4 +102,5 @@ def test_a_doubt_waits_for_the_gpus_times_of_the_steps_alone():
         scheduler.end_step()
     for age in (3, 2, 1):
         scheduler.note_alone(0, 1, 2.5, True, age)
-    assert not (scheduler.is_in_doubt or scheduler.is_slower)
+    assert not scheduler.is_in_doubt
+    assert not scheduler.is_slower
