@@ -631,7 +631,9 @@ def test_packed_weights_keep_their_values_types_and_strides():
     params[0] = params[0].contiguous(memory_format=torch.channels_last)
     params[2] = params[2].double()
     params[4] = params[4].T
-    packing = Packing(params, keys="aababb")
+    for shape in [(4, 1, 3, 3), (4, 3, 1, 1)]:
+        params.append(torch.randn(shape).to(memory_format=torch.channels_last))
+    packing = Packing(params, keys="aababbaa")
     copies = packing.split(packing.read())
     assert sorted(packing.firsts) == [0, 2, 4]
     for param, copy in zip(params, copies, strict=True):

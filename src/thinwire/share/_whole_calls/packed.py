@@ -178,4 +178,5 @@ def _memory_order(tensor: torch.Tensor) -> list[int] | None:
     strides = tensor.stride()
     if all(a >= b for a, b in itertools.pairwise(strides)):
         return None
-    return sorted(range(len(strides)), key=strides.__getitem__, reverse=True)
+    # An axis of size 1 goes inside one with its stride, or a depthwise kernel loses channels_last.
+    return sorted(range(len(strides)), key=lambda x: (strides[x], tensor.shape[x]), reverse=True)
