@@ -77,6 +77,7 @@ def print_split() -> dict[str, Any]:
         return {}
     from transformers import LlamaConfig, LlamaForCausalLM
 
+    torch.manual_seed(0)
     config = LlamaConfig(vocab_size=128, hidden_size=128, intermediate_size=64, num_hidden_layers=4)
     with tempfile.TemporaryDirectory() as folder:
         LlamaForCausalLM(config).save_pretrained(folder)
