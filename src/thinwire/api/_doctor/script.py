@@ -9,6 +9,7 @@ import os
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -114,7 +115,7 @@ def train_in_trainer(model: Net, data: Tensor, args: argparse.Namespace) -> None
         report_to="none",
         disable_tqdm=True,
     )
-    samples = torch.utils.data.StackDataset(x=data, labels=data.flip(-1))
+    samples: Any = [{"x": x, "labels": x.flip(-1)} for x in data]
     Trainer(model, settings, train_dataset=samples).train()
 
 
