@@ -32,23 +32,29 @@ def fits(features, labels):
     return site, linear, _central.with_hidden_layers(linear, site, 0)
 
 
+def accuracy(results):
+    return results["answers"]["probable"]["accuracy"][0]
+
+
 def test_they_learn_what_no_line_separates_and_stay_calibrated_without_the_test_set():
     labels = CROSSED.clone()
     labels[::7] = 1 - labels[::7]
-    labels[1] = 2  # one class has a single image, and another has none
+    labels[1:108:6] = 2  # one class lies in a single fold, and another has no image
     site, linear, mixed = fits(FEATURES, labels)
     before, after = (evaluate(fit, [site.test(fit.heads, fit.gaussian)]) for fit in (linear, mixed))
-    assert before["accuracy"] < 0.6 < 0.75 < after["accuracy"]
+    assert accuracy(before) < 0.6 < 0.75 < accuracy(after)
     stated = torch.tensor(after["calibration"]["stated"]).mean()
-    assert stated == pytest.approx(after["accuracy"], abs=0.07)
+    assert stated == pytest.approx(accuracy(after), abs=0.07)
 
     _, _, other = fits(FEATURES + 9 * IS_TEST[:, None], labels.where(~IS_TEST, 0))
     torch.testing.assert_close(vars(other.heads[0]), vars(mixed.heads[0]), rtol=0, atol=0)
 
 
-def test_gaussian_classes_and_small_sets_keep_the_linear_head():
+def test_gaussian_classes_small_sets_and_long_tails_keep_the_linear_head():
     labels = torch.arange(1200) // 600
-    for data in (FEATURES + 0.5 * labels[:, None], labels), (FEATURES[:400], CROSSED[:400]):
+    gaussian = FEATURES + 0.5 * labels[:, None], labels
+    tailed = FEATURES, CROSSED.where(torch.arange(1200) > 5, 2)
+    for data in gaussian, (FEATURES[:400], CROSSED[:400]), tailed:
         _, linear, chosen = fits(*data)
         assert chosen is linear
 
@@ -56,7 +62,7 @@ def test_gaussian_classes_and_small_sets_keep_the_linear_head():
 def test_a_saved_model_answers_as_tested_and_clinics_stay_linear(
     images, members, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(_central, "MIN_IMAGES", 0)
+    monkeypatch.setattr(_central, "_MIN_IMAGES", 0)
     monkeypatch.setattr(_central, "_is_better", lambda *_: True)
     for clinic, form in ("none", 2), (None, 1):
         results = train(images, tmp_path, members, clinic=clinic)

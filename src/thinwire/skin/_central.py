@@ -17,13 +17,23 @@ from thinwire.skin.fitting import Calibrator, Fit, divisors
 from thinwire.skin.folds import NUM_FOLDS, TEST
 from thinwire.skin.heads import MixedHead
 
-MIN_IMAGES = 500
+_MIN_IMAGES = 500
 """With fewer training images the choice would be chance, and would flip as images are added."""
+
+
+def has_enough_images(counts: Tensor) -> bool:
+    """Whether hidden layers are tried for these class counts.
+
+    On a long tail they lower the loss, but find the rarest classes less often. So no class may be
+    so rare that the balanced rule limits it.
+    """
+    is_rare = (counts > 0) & (divisors(counts) > counts)
+    return bool(counts.sum() >= _MIN_IMAGES and not is_rare.any())
 
 
 def with_hidden_layers(linear: Fit, site: Clinic, seed: int) -> Fit:
     """The better of the fits with and without them. `linear` is `fit_heads` of this site alone."""
-    if linear.counts.sum() < MIN_IMAGES:
+    if not has_enough_images(linear.counts):
         return linear
     validated = _validated(site)
     assert site.labels[validated].equal(linear.labels)
@@ -81,8 +91,8 @@ def _is_better(mixed: Fit, linear: Fit, groups: Tensor) -> bool:
 
     by_group = groups.unique(return_inverse=True)[1].bincount(gains(linear.counts))
     is_clear = by_group.mean() > 2 * by_group.std() / len(by_group) ** 0.5
-    weights = 1 / divisors(linear.counts)
-    return bool(is_clear and gains(linear.counts * weights) @ weights[linear.labels] > 0)
+    balanced = gains(linear.counts.sign()) / linear.counts[linear.labels]
+    return bool(is_clear and balanced.sum() > 0)
 
 
 def _losses(fit: Fit, counts: Tensor) -> Tensor:

@@ -104,9 +104,9 @@ def _head_seconds(site: Clinic, hidden_layers: bool, width: int) -> float:
     moments = heads.Moments()
     moments.add(*heads.fold_sums(features[:, :side], labels, folds, num_classes))
     seconds = num_blocks * (NUM_FOLDS + 1) * _timed(partial(moments.heads, None, shrink_means=True))
-    num_images = sum(case.fold != TEST for case in site.cases)
-    if hidden_layers and num_images >= _central.MIN_IMAGES:
+    taught = site.labels[site.folds != TEST]
+    if hidden_layers and _central.has_enough_images(taught.bincount().double()):
         epoch = partial(_hidden_layer.train_network, features, labels, num_classes, rng, epochs=1)
         passes = (NUM_FOLDS - 1) * _hidden_layer.EPOCHS
-        seconds += passes * num_images * _timed(epoch) / len(features)
+        seconds += passes * len(taught) * _timed(epoch) / len(features)
     return seconds

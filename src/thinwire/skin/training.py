@@ -30,7 +30,7 @@ from thinwire.federated.settings import Settings
 from thinwire.federated.summed import terms_of
 from thinwire.methods.table import load_method
 from thinwire.skin import object_detector, private, summed
-from thinwire.skin._central import MIN_IMAGES, with_hidden_layers
+from thinwire.skin._central import has_enough_images, with_hidden_layers
 from thinwire.skin._estimate import sentence_on_time
 from thinwire.skin.calibration import FEW_IMAGES
 from thinwire.skin.clinic import Clinic, census
@@ -180,7 +180,7 @@ def train(
         fit = with_hidden_layers(fit, site, seed)
     if fit.has_hidden_layers:
         notes.append("Cross-validation has chosen heads with a hidden layer.")
-    elif parts and fit.counts.sum() >= MIN_IMAGES:
+    elif parts and has_enough_images(fit.counts):
         notes.append(
             "Clinics fit linear heads, and so does the central training beside them. "
             "--clinic none also tries heads with a hidden layer, which may be more accurate."
