@@ -470,7 +470,8 @@ class _Runs:
             skews={"split": images.skews[0], "iid": images.skews[1]},
         )
         log.begin("federated", self.settings.name, list(images.parts), log.without_names(table))
-        options = self._options_of("federated") | {"ended": images.num_gone > 0}
+        options = self._options_of("federated")
+        options["ended"] = images.num_gone > 0
         result = simulate(self.workload, images.parts, self.settings, trace=True, **options)
         held = {
             name: [images.classes[i] for i in np.flatnonzero(counts).tolist()]
