@@ -113,10 +113,19 @@ def test_a_rank_takes_over_the_batches_of_one_that_stalls(method, slow, tmp_path
     with script(method, fast=1 - slow) as s:
         for batch in s.loader:
             s.train(batch)
-            stall(s, tmp_path / "far", slow, at=5, until=230)
+            stall(s, tmp_path / "far", slow, at=2 + 3 * slow, until=230)
     assert gathered(s.steps)[slow] <= 10
     assert s.saved.count_nonzero() == 240
     assert torch.equal(s.saved, s.layer.weight)
+
+
+@on_hosts
+def test_an_obstacle_that_only_one_rank_has_watched_loses_no_sample():
+    with script("adsp", rows=40) as s:
+        for batch in s.loader:
+            s.train(batch, steps=(dist.get_rank(), len(s.seen)) != (1, 2))
+    assert sorted(itertools.chain(*gathered(s.seen))) == list(range(80))
+    assert "unequal numbers of batches" in s.told
 
 
 @on_hosts

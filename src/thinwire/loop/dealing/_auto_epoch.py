@@ -59,8 +59,9 @@ class EpochsByRounds(AbstractEpochs):
             yield batch
         return False
 
-    def _first_row(self, obstacle: str, data: dict[str, str]) -> Generator[Any, None, int]:
-        reports = yield from self._meet(obstacle, data)
+    def _first_row(self, obstacle: str) -> Generator[Any, None, int]:
+        self._arrive(obstacle, self._read_data())
+        reports = yield from self._meet()
         training = self._training
         if len({(report.steps, report.given) for report in reports}) > 1 and not training.refused:
             (training.stop_dealing if training.has_dealt else training.refuse)(IRREGULAR)

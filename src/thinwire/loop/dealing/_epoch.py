@@ -6,7 +6,8 @@
 The first steps are as under DDP. They show that the pass trains, and how many batches make a step.
 Whole steps are dealt, so the script's accumulation stays in phase. What is left for an incomplete
 step stays with its rank. At the end all ranks are at the same global step, where the script can
-evaluate and save their mean. On demand, only a loader's first pass has the first meeting.
+evaluate and save their mean. On demand, the first meeting only compares the loaders after their
+very first step, and a rank waits for what the others have seen since only if it has an obstacle.
 """
 
 from __future__ import annotations
@@ -80,18 +81,13 @@ class AbstractEpochs(ABC):
             given: the batches that the pass has given.
             entered: how many collectives the script had entered before the pass.
         """
-        training, obstacle, data = self._training, "", {}
+        training, obstacle = self._training, ""
         self._given, self._collectives = given, entered
         if not self._is_watched:
             obstacle = yield from self._watch(own)
         if not (yield from self._wait_for_method(own, obstacle)):
             return
-        if not self.has_dealt:
-            self.dealer.order = order_of(self.loader)
-            self.length = self.dealer.num_rows = len(self.loader)
-            data = data_fingerprint(self.loader.dataset)
-        data["order"] = f"{zlib.crc32(array('q', chain.from_iterable(self.dealer.order))):08x}"
-        row = yield from self._first_row(obstacle, data)
+        row = yield from self._first_row(obstacle)
         if training.refused:
             return
         own.close()
@@ -117,7 +113,7 @@ class AbstractEpochs(ABC):
         return True
 
     @abstractmethod
-    def _first_row(self, obstacle: str, data: dict[str, str]) -> Generator[Any, None, int]:
+    def _first_row(self, obstacle: str) -> Generator[Any, None, int]:
         """The row from which all ranks deal, unless they refuse the training now. May block."""
 
     @abstractmethod
@@ -141,6 +137,16 @@ class AbstractEpochs(ABC):
         if len({loop.steps + loop.decisions.skipped for loop in training.loops}) > 1:
             return "the optimizers don't step together"
         return "" if regular else IRREGULAR
+
+    def _read_data(self) -> dict[str, str]:
+        """Learn the order of the pass. Returns what must be equal on all ranks."""
+        data = {}
+        if not self.has_dealt:
+            self.dealer.order = order_of(self.loader)
+            self.length = self.dealer.num_rows = len(self.loader)
+            data = data_fingerprint(self.loader.dataset)
+        data["order"] = f"{zlib.crc32(array('q', chain.from_iterable(self.dealer.order))):08x}"
+        return data
 
     def _late_obstacle(self) -> str:
         if self._training.peers.collectives > self._collectives:
@@ -172,28 +178,33 @@ class AbstractEpochs(ABC):
         row = number % (self.dealer.num_rows // self._passes) * self._passes
         return self._step(self.dealer.take_own(range(row, row + self._passes)))
 
-    def _meet(self, obstacle: str, data: dict[str, str]) -> Generator[Any, None, list[Report]]:
-        """Exchange reports with all ranks, and act on them. Blocks.
+    def _arrive(self, obstacle: str, data: dict[str, str]) -> None:
+        """Send this rank's report for the next meeting."""
+        # Scripts may leave out the scheduler's step where their GradScaler has skipped.
+        rates = None if self._training.skipped else self._schedule.rates()
+        read_ahead = self.dealer.read_ahead(self._passes)
+        obstacle = self._late_obstacle() or obstacle
+        report = Report(self._loop.steps, self._given, read_ahead, rates, obstacle, data)
+        self._training.peers.arrive(list(report))
+
+    def _reports(self) -> Generator[Any, None, list[Report]]:
+        """Wait for all ranks' next reports. There are none if a rank has left. Blocks.
 
         A faster rank may wait in a collective that the script calls every so many steps. This rank
         then repeats batches until it gets there too, which takes fewer steps than all have taken.
         """
-        training, peers, steps = self._training, self._training.peers, self._loop.steps
-        # Scripts may leave out the scheduler's step where their GradScaler has skipped.
-        rates = None if training.skipped else self._schedule.rates()
-        read_ahead, obstacle = (
-            self.dealer.read_ahead(self._passes),
-            self._late_obstacle() or obstacle,
-        )
-        peers.arrive(list(Report(steps, self._given, read_ahead, rates, obstacle, data)))
-        repeated = 0
-        while (values := peers.wait(patient=repeated > steps * self._comm.size)) is None:
+        most, repeated = self._loop.steps * self._comm.size, 0
+        while (values := self._training.peers.wait(patient=repeated > most)) is None:
             yield from self._repeat(repeated)
             repeated += 1
-        reports = [Report(*value) for value in values]
-        if not reports:
+        if not values:
             self._give_up()
-        elif obstacle := next(_obstacles(reports), ""):
+        return [Report(*value) for value in values]
+
+    def _meet(self) -> Generator[Any, None, list[Report]]:
+        """The same, and act on any obstacle that they show."""
+        training, reports = self._training, (yield from self._reports())
+        if obstacle := next(_obstacles(reports), ""):
             (training.stop_dealing if training.has_dealt else training.refuse)(obstacle)
         return reports
 
@@ -201,17 +212,35 @@ class AbstractEpochs(ABC):
 class EpochsOnDemand(AbstractEpochs):
     """Under an asynchronous method."""
 
-    def _first_row(self, obstacle: str, data: dict[str, str]) -> Generator[Any, None, int]:
+    def __init__(self, training: Training, loader: Any, passes: int):
+        super().__init__(training, loader, passes)
+        self._to_compare: dict[str, str] = {}  # at the end of the pass
+        self._has_unread = False
+
+    def _watch(self, own: Iterator[Any]) -> Generator[Any, None, str]:
+        self._arrive("", self._read_data() | {"batches of the first step": str(self._given)})
+        return super()._watch(own)
+
+    def _first_row(self, obstacle: str) -> Generator[Any, None, int]:
+        training = self._training
         if self.has_dealt:
-            # The ranks compare this at the pass's end, so that none waits for another's first step.
             row = self._given % self._passes or self._passes
-            self._to_compare = data | {"first step": str(max(row, self._given - self._passes))}
+            first = max(row, self._given - self._passes)
+            self._to_compare = self._read_data() | {"batches of the first step": str(first)}
             return row
-        self._to_compare = {}
-        reports = yield from self._meet(obstacle, data)
-        if not self._training.refused:
-            self._set_steps(max(report.steps for report in reports))
-        return max((report.given for report in reports), default=0)
+        row, reports = self._given, (yield from self._meet())
+        if training.refused:
+            return row
+        obstacle = self._late_obstacle() or obstacle
+        self._arrive(obstacle, {})
+        self._has_unread = not obstacle
+        if obstacle and (watched := (yield from self._reports())):
+            # A rank without an obstacle is taking batches by now, so this one must too.
+            may_refuse = all(report.obstacle for report in watched) and not training.has_dealt
+            (training.refuse if may_refuse else training.stop_dealing)(obstacle)
+        if not training.refused:
+            self._set_steps(max(report.steps for report in reports) + WATCHED)
+        return row
 
     def _deal(self, row: int, count: int) -> Iterator[Any]:
         training, dealer = self._training, self.dealer
@@ -219,7 +248,11 @@ class EpochsOnDemand(AbstractEpochs):
         if count:
             yield from self._take_steps(row, count)
         yield from self._own(range(row + count * self._passes, dealer.num_rows))
-        if reports := (yield from self._meet("", self._to_compare)):
+        if self._has_unread:
+            self._has_unread = False
+            yield from self._meet()
+        self._arrive("", self._to_compare)
+        if reports := (yield from self._meet()):
             self._set_steps(max(report.steps for report in reports))
             training.set_in_step(True)
         else:  # the script counts, so this rank must get as far as the one that left
