@@ -157,6 +157,10 @@ def test_a_scripts_search_of_the_commit_rate_begins_anew_with_another_period():
         commit(rule, 0, cycle=1.0)
     commit(rule, 1, cycle=10.0)
     assert commit(rule, 1, cycle=10.0)[1].numbers["seconds"] == pytest.approx(10)
+    for _ in range(12):  # after the search, the period follows small changes too
+        rule.center.time += 14
+        commit(rule, 1, cycle=14.0)
+    assert rule._check == 4 * 14
 
 
 def test_commits_of_a_wrong_form_are_refused():

@@ -313,6 +313,8 @@ class _Rule(ChangesRule):
             if self.may_warm_up:  # and its trials, which a script's first rank may have had alone
                 self._search = RateSearch(self._method.commits, self._method.target)
                 self._checked, self._points = self.center.now(), []
+        elif self.may_warm_up and not self._search.searching:
+            self._check = wanted  # one that is a third too short can go into commits alone
 
     def _observe(self, now: float, loss: float) -> None:
         self._points.append((now, loss))
