@@ -54,7 +54,7 @@ class Chosen(NamedTuple):
 
     def is_pattern(self, header: Container[str]) -> bool:
         """Whether `group` is a pattern on the paths. A column of that very name comes first."""
-        return (self.group or "").startswith(PATH) and self.group not in header
+        return self.group is not None and self.group.startswith(PATH) and self.group not in header
 
 
 def key_of(name: str) -> str:
