@@ -110,6 +110,7 @@ docs: $(MKDOCS) ## write the generated pages again, and build the manual as a si
 	$(BIN)/python tools/generate.py
 	$(BIN)/python tools/references.py
 	$(BIN)/python tools/concepts.py
+	$(BIN)/python tools/layers.py
 	$(BIN)/python tools/worth_it.py
 	$(BIN)/python tools/website.py
 

@@ -14,7 +14,6 @@ import doctest
 import importlib.util
 import os
 import re
-import runpy
 import shlex
 import subprocess
 import sys
@@ -262,14 +261,11 @@ def test_every_reproduction_has_a_verdict():
     assert re.findall(r"^\| \[?`([\w-]+)`", verdicts, flags=re.MULTILINE) == list(REPRODUCTIONS)
 
 
-def test_the_design_names_real_files_and_the_layers_in_their_order():
-    page = (DOCS / "design.md").read_text()
-    files = re.findall(r"`(\w+/[\w/]+\.py)`", page)
+@pytest.mark.parametrize("page", ["design.md", "design_share.md"])
+def test_the_design_names_real_files(page: str):
+    files = re.findall(r"`(\w+/[\w/]+\.py)`", (DOCS / page).read_text())
     assert files
     assert [file for file in files if not (HOUSE / "src/thinwire" / file).exists()] == []
-    held = runpy.run_path(str(HOUSE / "tests/test_layers.py"))
-    rows = re.findall(r"^    (\w.*?)  ", page.split("## Layers")[1], flags=re.MULTILINE)
-    assert " ".join(rows).split() == list(held["LAYERS"])
 
 
 def test_pictures_are_small():
@@ -298,6 +294,7 @@ def test_commands_on_the_pages_exist_and_every_one_is_shown():
         ("generate", "methods_page", "reference/methods.md"),
         *(("references", f"{x}_page", f"reference/{x}.md") for x in REFERENCES),
         ("support", "support_page", "reference/support.md"),
+        ("layers", "picture", "images/layers.svg"),
         ("concepts", "picture", "images/concepts.svg"),
         ("worth_it", "chart", "images/worth_it.svg"),
     ],

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import importlib.util
 import re
+import runpy
 from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
@@ -17,51 +18,22 @@ SRC = Path(__file__).parents[1] / "src"
 ROOT = SRC / "thinwire"
 FILES = sorted(ROOT.rglob("*.py"))
 
-LAYERS = (
-    "_version",
-    "errors",
-    "seeds",
-    "_base",
-    "extras",
-    "optim",
-    "cluster",
-    "energy",
-    "wire",
-    "report",
-    "collectives",
-    "_backend",
-    "_process_groups",
-    "checkpoints",
-    "compress",
-    "coded",
-    "schedule",
-    "worker",
-    "gossip",
-    "methods",
-    "tasks",
-    "models",
-    "vision",
-    "bench",
-    "placement",
-    "planner",
-    "measure",
-    "runtime",
-    "elastic",
-    "loop",
-    "integrations",
-    "split",
-    "run",
-    "serve",
-    "share",
-    "hosts",
-    "federated",
-    "skin",
-    "reproduce",
-    "testing",
-    "api",
-    "cli",
-    "__main__",
-)
+GROUPS = {
+    "foundations": ("_version", "errors", "seeds", "_base", "extras", "optim"),
+    "communication and records": (
+        *("cluster", "energy", "wire", "report", "collectives", "_backend", "_process_groups"),
+        *("checkpoints", "compress", "coded"),
+    ),
+    "algorithms": ("schedule", "worker", "gossip", "methods", "tasks", "models"),
+    "advice": ("bench", "placement", "planner", "measure"),
+    "training on ranks": ("runtime", "elastic", "loop", "integrations", "split", "run", "serve"),
+    "sharing a script": ("share", "hosts"),
+    "images": ("vision", "federated", "skin"),
+    "entry points": ("reproduce", "testing", "api", "cli", "__main__"),
+}
+"""The groups of packages that docs/design.md shows, lowest first."""
+
+LAYERS = tuple(package for packages in GROUPS.values() for package in packages)
 """Lowest first: each may import those before it. Only the command line may use `testing`."""
 
 HOSTS = (
@@ -181,7 +153,22 @@ def work_in_cli(path: Path, text: str) -> list[str]:
 
 def test_every_module_has_a_layer():
     places = {place(path) for path in FILES} - {"__init__"}
-    assert sorted(places - set(LAYERS)) == []
+    assert sorted(places) == sorted(LAYERS)
+
+
+def test_the_design_shows_the_groups_highest_first():
+    shown = runpy.run_path(str(SRC.parent / "tools/layers.py"))["groups"]()
+    expected = [(group, list(reversed(GROUPS[group]))) for group in reversed(GROUPS)]
+    assert list(shown.items()) == expected
+
+
+def test_the_design_of_share_has_every_state_of_the_scheduler():
+    source = (ROOT / "share/_pool/scheduler.py").read_text()
+    states = re.findall(r'^    ([A-Z_]+) = "', source, re.M)
+    page = (SRC.parent / "docs/design_share.md").read_text()
+    table = page.partition("| state | the step |")[2].partition("\n\n")[0]
+    assert "SHARED" in states
+    assert set(re.findall(r"`([A-Z_]+)`", table)) == set(states)
 
 
 def test_imports_point_downwards():
@@ -263,7 +250,7 @@ def test_the_design_says_what_the_core_imports():
         for _, name in imports(path.read_text(), path)
         if name.startswith("thinwire.")
     }
-    assert imported - core - set(LAYERS[: LAYERS.index("cluster")]) == listed
+    assert imported - core - set(GROUPS["foundations"]) == listed
 
 
 def test_the_source_imports_no_module_by_a_former_path():
@@ -318,6 +305,7 @@ def test_work_in_the_command_line_is_found(text: str, found: bool):
         ("wire/base.py", "from ..worker import Worker", True),
         ("wire/base.py", "from thinwire import errors\nfrom .packet import Packet", False),
         ("run/_tasks/real.py", "from thinwire.methods import SSGD", False),
+        ("planner/rule.py", "from thinwire.vision import images", True),
         ("methods/base.py", "from thinwire.testing import toys", True),
     ],
 )
