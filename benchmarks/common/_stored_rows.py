@@ -30,8 +30,13 @@ class StoredRows:
         rows = reversed(self.rows())
         return next((row["result"] for row in rows if row["settings"] == settings), None)
 
+    def of_latest_code(self, settings: Row) -> list[Row]:
+        """The results of all runs with these settings that have the "code" of the last one."""
+        results = [row["result"] for row in self.rows() if row["settings"] == settings]
+        return [result for result in results if result.get("code") == results[-1].get("code")]
+
     def add(self, settings: Row, result: Row) -> None:
-        """Store a run, which replaces any earlier one with these settings."""
+        """Store a run, which `find` prefers to any earlier one with these settings."""
         self._file.parent.mkdir(parents=True, exist_ok=True)
         with self._file.open("a") as file:
             file.write(json.dumps({"settings": settings, "result": result}) + "\n")

@@ -3,27 +3,26 @@
     with Lab(2, "940mbit") as lab, awake():
         run = run_shared(lab, [Path("train.py")], ["--bits", "8", "train.py"])
 
-Every run has new folders. `_stored_rows.StoredRows` keeps the figures, so that a benchmark resumes.
+Every run has new folders.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
+import math
 import os
-import re
 import shutil
-import signal
-import subprocess
 import sys
 import tempfile
-import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from common._processes import Launch, Process, Run
 from common.netns import Lab
 from thinwire._base.allocator import variables_to_keep_memory
 
@@ -38,39 +37,19 @@ ENVIRONMENT = {
     "PYTHONUNBUFFERED": "1",
     "HF_HUB_OFFLINE": "1",
     "HF_HUB_DISABLE_TELEMETRY": "1",
+    "WANDB_MODE": "disabled",
+    "MPLBACKEND": "agg",
     "RES_OPTIONS": "attempts:0",  # a lab has no name server to wait for
     "PYTHONDONTWRITEBYTECODE": "",  # an installed package isn't compiled at each start
     **variables_to_keep_memory(),  # which `share` would otherwise have alone
 }
 """Every command gets these variables."""
 
+SHARE = ["-m", "thinwire", "share"]
+JOIN = ["-m", "thinwire", "join", "--yes"]
+
 _POLL_SECONDS = 0.05
 _GRACE_SECONDS = 10
-
-
-@dataclass
-class Run:
-    """What one host's command has done.
-
-    Attributes:
-        seconds: The time from the command to its end.
-        lines: Each line of its output, after the seconds from the command to that line.
-        report: The content of share.json, if the command wrote one.
-    """
-
-    seconds: float = 0.0
-    lines: list[tuple[float, str]] = field(default_factory=list)
-    report: dict[str, Any] = field(default_factory=dict)
-
-    @property
-    def output(self) -> str:
-        """The lines with their times, for a log."""
-        return "\n".join(f"{seconds:7.2f} {line}" for seconds, line in self.lines)
-
-    def find(self, pattern: str) -> list[tuple[float, str]]:
-        """The time and the pattern's first group, for each line that matches."""
-        matches = ((seconds, re.search(pattern, line)) for seconds, line in self.lines)
-        return [(seconds, match[1]) for seconds, match in matches if match]
 
 
 def ranks_of(address: str, interface: str) -> Environments:
@@ -109,14 +88,9 @@ def run_python(
 
     With several `copies` on each host, `env` and `python` go by the number of the process.
     """
-    with contextlib.ExitStack() as stack:
-        hosts = [
-            stack.enter_context(_started(lab, number, files, [*python(number), *words], env))
-            for number in range(copies * lab.num_hosts)
-        ]
-        for host in hosts:
-            _wait(host, hosts)
-    return [host.run for host in hosts]
+    with tempfile.TemporaryDirectory() as folder:
+        commands = [[*python(number), *words] for number in range(copies * lab.num_hosts)]
+        return checked(run_at_once(launches_in(lab, Path(folder), files, commands, env)))
 
 
 def run_shared(
@@ -130,78 +104,77 @@ def run_shared(
 
     The lab's other hosts join from empty folders as soon as the invitation is printed.
     """
-    with contextlib.ExitStack() as stack:
-        share = [*python(0), "-m", "thinwire", "share", *words]
-        first = stack.enter_context(_started(lab, 0, files, share, env))
-        if lab.num_hosts == 1:
-            _wait(first, [first])
-            return first.run
-        while not (invitations := first.run.find(r"thinwire join (\S+)")):
-            if first.ended.wait(_POLL_SECONDS):
-                raise RunFailed(f"no invitation was printed:\n{first.run.output}")
-        join = ["-m", "thinwire", "join", "--yes", invitations[0][1]]
-        joiners = [
-            stack.enter_context(_started(lab, host, [], [*python(host), *join], env))
-            for host in range(1, lab.num_hosts)
-        ]
-        _wait(first, [first, *joiners])
-    return first.run
+    commands = [[*python(0), *SHARE, *words]]
+    commands += [[*python(host), *JOIN] for host in range(1, lab.num_hosts)]
+    with tempfile.TemporaryDirectory() as folder:
+        return checked(run_at_once(launches_in(lab, Path(folder), files, commands, env)))[0]
 
 
-class _Host:
-    """A running command, whose output a thread reads into `run`."""
-
-    def __init__(self, process: subprocess.Popen[str]):
-        self.process = process
-        self.run = Run()
-        self.ended = threading.Event()
-        threading.Thread(target=self._read, args=(time.perf_counter(),), daemon=True).start()
-
-    def _read(self, began: float) -> None:
-        for line in self.process.stdout or ():
-            self.run.lines.append((time.perf_counter() - began, line.rstrip()))
-        self.process.wait()
-        self.run.seconds = time.perf_counter() - began
-        self.ended.set()
-
-
-@contextlib.contextmanager
-def _started(
-    lab: Lab, number: int, files: Sequence[Path], command: Sequence[str], env: Environments | None
-) -> Iterator[_Host]:
-    with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryDirectory() as state:
-        for file in files:
-            shutil.copy(file, folder)
-        process = lab.start_on(
-            number % lab.num_hosts,
-            list(command),
-            cwd=folder,
-            env=os.environ | ENVIRONMENT | {"XDG_STATE_HOME": state, **(env or {}).get(number, {})},
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            errors="replace",
-            start_new_session=True,
+def launches_in(
+    lab: Lab,
+    folder: Path,
+    files: Sequence[Path],
+    commands: Sequence[Sequence[str]],
+    env: Environments | None = None,
+) -> list[Launch]:
+    """One command for each host in turn, with a new working folder. Joiners get no files."""
+    launches = []
+    for number, words in enumerate(commands):
+        host = folder / f"host{number}"
+        (host / "project").mkdir(parents=True)
+        variables = {"XDG_STATE_HOME": str(host / "state"), **(env or {}).get(number, {})}
+        launch = Launch(
+            words=words,
+            folder=host / "project",
+            env=os.environ | ENVIRONMENT | variables,
+            log=host.with_suffix(".log"),
+            popen=functools.partial(lab.start_on, number % lab.num_hosts, start_new_session=True),
         )
-        host = _Host(process)
-        try:
-            yield host
-        finally:
-            # The command's children must not compute beside the next run.
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            process.wait()
-        for report in Path(folder).glob("runs/*/share.json"):
-            host.run.report = json.loads(report.read_text("utf-8"))
+        for file in () if _is_joiner(launch) else files:
+            shutil.copy(file, launch.folder)
+        launches.append(launch)
+    return launches
 
 
-def _wait(awaited: _Host, hosts: Sequence[_Host]) -> None:
-    """Wait for one host's end. Raise if it fails, or if another does well before that end."""
-    while not awaited.ended.wait(1):
-        if any(host.process.returncode for host in hosts):
-            awaited.ended.wait(_GRACE_SECONDS)
-            break
-    if not awaited.ended.is_set() or awaited.process.returncode:
-        outputs = (f"host {number}:\n{host.run.output}" for number, host in enumerate(hosts))
+def run_at_once(launches: Sequence[Launch], timeout: float = math.inf) -> list[Run]:
+    """Run processes without a break, until all but the joiners have ended or one has failed.
+
+    Joiners start once the first process has printed its invitation.
+    """
+    with contextlib.ExitStack() as stack:
+
+        def start(launch: Launch) -> Process:
+            return stack.enter_context(contextlib.closing(Process(launch)))
+
+        until = time.monotonic() + timeout
+        awaited = [start(launch) for launch in launches if not _is_joiner(launch)]
+        runs = [process.run for process in awaited]
+        joiners = list(filter(_is_joiner, launches))
+        for process in awaited:
+            while time.monotonic() < until and not process.ended.wait(_POLL_SECONDS):
+                while joiners and (invitations := runs[0].find(r"thinwire join (\S+)")):
+                    joiner = joiners.pop(0)
+                    words = [*joiner.words, invitations[0][1]]
+                    runs.append(start(replace(joiner, words=words)).run)
+                if any(run.code for run in runs):
+                    until = min(until, time.monotonic() + _GRACE_SECONDS)
+    runs[0].report = report_of(launches[0])
+    return runs
+
+
+def checked(runs: list[Run]) -> list[Run]:
+    """The runs, unless one has failed. Joiners don't count, since they are ended from outside."""
+    if any(run.code for run in runs if not _is_joiner(run.launch)):
+        outputs = (f"host {number}:\n{run.output}" for number, run in enumerate(runs))
         raise RunFailed("\n".join(outputs))
+    return runs
+
+
+def report_of(launch: Launch) -> dict[str, Any]:
+    """The content of the share.json in or beside the working folder, if there is one."""
+    reports = launch.folder.parent.rglob("share.json")
+    return next((json.loads(file.read_text("utf-8")) for file in reports), {})
+
+
+def _is_joiner(launch: Launch) -> bool:
+    return " ".join(JOIN) in " ".join(launch.words)

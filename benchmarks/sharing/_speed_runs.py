@@ -11,11 +11,12 @@ import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from dataclasses import asdict, dataclass, replace
 
 from common._stored_rows import Row, StoredRows
+from common._turns import say
 from common.netns import Lab, awake
 from sharing._runs import ENVIRONMENT, Run, RunFailed, ranks_of, run_python, run_shared
 from sharing._speed_cases import HERE, STEPS_ALONE, Llama, Scenario
@@ -30,12 +31,14 @@ class Job:
     Args:
         way: "python", "share" or "DDP".
         python: Another version's Python, or "" for this one.
+        together: About how many hosts sleep on the machine at once, or 0 for only its own.
     """
 
     scenario: Scenario
     way: str
     repeat: int = 0
     python: str = ""
+    together: int = 0
 
     @property
     def alone(self) -> Job:
@@ -45,13 +48,14 @@ class Job:
             script = replace(script, steps=STEPS_ALONE, timed=STEPS_ALONE)
         # Real weights on a CPU make its time drift. Elsewhere sleeps set that, so one run does.
         drifts = self.scenario.in_one_pc and not (isinstance(script, Llama) or script.on_gpu)
-        return Job(Scenario(script, speeds=(1,)), "python", self.repeat if drifts else 0)
+        repeat = self.repeat if drifts else 0
+        return Job(Scenario(script, speeds=(1,)), "python", repeat, together=self.together)
 
     @property
     def settings(self) -> Row:
-        """What its result is stored under."""
+        """What its result is stored under, together with those of its repeats."""
         version = {"python": version_of(self.python)} if self.python else {}
-        return json.loads(json.dumps(asdict(self) | version))
+        return json.loads(json.dumps(asdict(self) | version | {"repeat": 0}))
 
 
 @functools.cache
@@ -61,17 +65,18 @@ def version_of(python: str) -> str:
     return subprocess.check_output([python, "-c", code], text=True).strip()
 
 
-def run_side_by_side(jobs: Sequence[Job], store: StoredRows, say: Callable[[str], None]) -> None:
-    """Make and store these runs at once. A run that fails is told, and the others go on."""
+def run_side_by_side(jobs: Sequence[Job], store: StoredRows, code: Row) -> bool:
+    """Make and store these runs at once. Returns whether all have ended well."""
     with tempfile.TemporaryDirectory() as folder, awake(), ThreadPoolExecutor(len(jobs)) as pool:
         waiting = sum(len(job.scenario.speeds) - 1 or 1 for job in jobs)
         gate = {"GATE": folder, "GATE_HOSTS": str(waiting)} if len(jobs) > 1 else {}
         futures = {pool.submit(_measure, job, gate): job for job in jobs}
         for future in as_completed(futures):
             try:
-                store.add(futures[future].settings, future.result())
+                store.add(futures[future].settings, code | future.result())
             except RunFailed as error:
                 say(f"{futures[future]} has failed:\n{error}")
+    return not any(future.exception() for future in futures)
 
 
 @contextlib.contextmanager

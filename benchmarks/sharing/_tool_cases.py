@@ -61,14 +61,15 @@ def write_captioned(folder: Path, count: int, size: int) -> None:
 
 
 def ultralytics(project: Path, tools: Path) -> Case:
-    for split, count in (("train", 128), ("val", 8), ("more", 640)):
+    for split, count in (("train", 128), ("val", 8), ("more", 640), ("more-val", 64)):
         (project / "data/images" / split).mkdir(parents=True)
         for number, (image, _, boxes) in enumerate(drawings(count, 128)):
             image.save(project / f"data/images/{split}/{number}.jpg")
             write(project / f"data/labels/{split}/{number}.txt", "\n".join(boxes))
     names = ", ".join(SHAPES)
-    for file, split in (("data.yaml", "train"), ("more.yaml", "more")):
-        write(project / file, f"train: data/images/{split}\nval: data/images/val\nnames: [{names}]")
+    for file, train, val in (("data.yaml", "train", "val"), ("more.yaml", "more", "more-val")):
+        folders = f"train: data/images/{train}\nval: data/images/{val}"
+        write(project / file, f"{folders}\nnames: [{names}]")
     settings = project.parent / "home/.config/Ultralytics"
     settings.mkdir(parents=True)
     font = Path(import_module("matplotlib").get_data_path(), "fonts/ttf/DejaVuSans.ttf")
@@ -76,7 +77,9 @@ def ultralytics(project: Path, tools: Path) -> Case:
     return {
         "command": "yolo detect train model=yolo11n.yaml data=data.yaml imgsz=128 epochs=5",
         "timed": "yolo detect train model=yolo11n.yaml data=more.yaml imgsz=128 epochs={length}",
-        "length": 12,
+        "length": 26,
+        "is_long": True,
+        "last_loss": r"\d+/\d+ +0G +([\d.]+)",  # the epoch's mean box loss
         "share": EXACT,
         "env": {"YOLO_OFFLINE": "true", "YOLO_AUTOINSTALL": "false"},
     }
@@ -180,7 +183,13 @@ def kohya_text_encoder(project: Path, tools: Path) -> Case:
 
 def kohya(project: Path, tools: Path) -> Case:
     case = kohya_text_encoder(project, tools)
-    return case | {"command": f"{case['command']} --network_train_unet_only"}
+    return case | {
+        "command": f"{case['command']} --network_train_unet_only",
+        "length": 280,
+        "is_long": True,
+        "limit_length": 14,
+        "last_loss": r"avr_loss=([\d.]+)",  # the mean over an epoch's steps
+    }
 
 
 def ai_toolkit(project: Path, tools: Path) -> Case:
@@ -333,7 +342,7 @@ def main() -> None:
     (folder / "project").mkdir(parents=True)
     random.seed(0)
     torch.manual_seed(0)
-    case = CASES[name][1](folder / "project", tools)
+    case = {"is_long": False} | CASES[name][1](folder / "project", tools)
     write(folder / "case.json", json.dumps(case | {"python": sys.executable}, indent=1))
 
 

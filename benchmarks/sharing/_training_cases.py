@@ -14,7 +14,7 @@ ONE_PC = "none"
 """In place of a link: `share` takes `--devices`, and the peers talk over loopback."""
 
 LIMIT_STEPS = 30
-"""Those that two copies of `python` take side by side."""
+"""Those that two copies of `python` take side by side, unless they are timed in turns."""
 
 PEERS = {"ddp": "DDP", "torchft": "torchft"}
 TOLERANCE = 0.005
@@ -85,7 +85,7 @@ WORKLOADS["four-calls"] = replace(WORKLOADS["images"], arguments=("16",))
 
 @dataclass(frozen=True)
 class Case:
-    """The settings of one run. Those that don't matter to its way keep their defaults.
+    """The settings of one run.
 
     Args:
         steps: The steps that one PC takes.
@@ -107,26 +107,9 @@ class Case:
     length: float = 1.0
 
     @property
-    def alone(self) -> Case:
-        """The run of `python` that this one is compared with."""
-        return Case(self.workload, self.steps, self.seed)
-
-    @property
-    def limit(self) -> Case:
-        """The short run of two copies of `python` side by side on these hosts."""
-        return Case(self.workload, self.steps, self.seed, "limit", hosts=self.hosts)
-
-    @property
     def steps_taken(self) -> int:
         """The optimizer's steps. A peer's differ with its length and its batch."""
-        if self.way == "limit":
+        if self.way == "limit" and self.link != ONE_PC:
             return min(self.steps, LIMIT_STEPS)
         batch = WORKLOADS[self.workload].batch
         return round(self.steps * self.length * batch / (sum(self.parts) or batch))
-
-    @property
-    def name(self) -> str:
-        """The way with its settings."""
-        settings = [f"{key.replace('_', ' ')} {value:g}" for key, value in self.tuned.items()]
-        parts = [f"parts {':'.join(map(str, self.parts))}"] if self.parts else []
-        return ", ".join([PEERS.get(self.way, self.way), *parts, *settings])

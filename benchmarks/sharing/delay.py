@@ -13,7 +13,7 @@ loss that a delayed run keeps.
 runs from the command to its end.
 
 The benchmark needs Linux, root, diffusers, and distilbert/distilgpt2 and google/ddpm-cifar10-32 in
-the hub's cache. Finished runs are kept in --out, and are not repeated.
+the hub's cache. Finished runs are kept in --out, and only `time` repeats them.
 
 `make bench` leaves this script out: it takes an hour.
 """
@@ -34,6 +34,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from _runs import RunFailed, run_python, run_shared
 
+from common._code import measured_code
 from common._stored_rows import Row, StoredRows
 from common._tables import markdown, seconds_cell, speed_up_cell
 from common.netns import Lab, awake
@@ -144,12 +145,14 @@ def measure_time(settings: Row, data: list[Path]) -> Row:
 
 
 def print_times(store: StoredRows, name: str, data: list[Path], args: argparse.Namespace) -> None:
-    """Make the missing timed runs, and print a row for each seed."""
+    """Time a pair of runs for each seed, and print their rows."""
     lines = []
     for seed in args.seeds or WORKLOADS[name].seeds:
         common = settings_of(name, seed) | {"steps": args.steps}
         runs = [common | {"command": command} for command in ("python", "share")]
-        alone, shared = (store.get(x, functools.partial(measure_time, x, data)) for x in runs)
+        for settings in runs:
+            store.add(settings, measured_code() | measure_time(settings, data))
+        alone, shared = (store.of_latest_code(settings)[-1] for settings in runs)
         lines.append(
             {
                 "seed": str(seed),

@@ -9,8 +9,8 @@ short      Steps of about 2 ms beside those of `python`: with nobody joined, and
            can't help. The first 200 steps hold that joiner's start, and aren't timed.
 start      The time that `share` adds to a training of one step, apart from torch's own start.
 
-The runs of the two checkouts alternate. Both packages are compiled first, as pip does. It needs two
-idle cores, and takes under four minutes with the defaults.
+`python` and the checkouts are timed in turns. Both packages are compiled first, as pip does. It
+needs Linux and two idle cores, and takes under four minutes with the defaults.
 
 `make bench` leaves this script out, like all of its folder.
 """
@@ -25,7 +25,6 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from statistics import fmean, median
@@ -33,9 +32,11 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from common._processes import Launch
 from common._spread import spread
 from common._tables import markdown
-from thinwire._base.allocator import variables_to_keep_memory
+from common._turns import Command, take_turns
+from sharing._runs import ENVIRONMENT
 
 HERE = Path(__file__).resolve().parent
 SHARE = ["-m", "thinwire", "share", "--listen", "127.0.0.1:0"]
@@ -47,27 +48,33 @@ Figures = dict[str, dict[str, float]]
 """One repetition's results, by the figure's name and then by the checkout."""
 
 
-def run(python: str, words: Sequence[str], script: str, *arguments: object) -> Any:
-    """What a script prints last."""
-    variables = os.environ | {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": "-1"}
-    variables |= variables_to_keep_memory()  # which `share` would otherwise have alone
-    with tempfile.TemporaryDirectory() as folder:
-        shutil.copy(HERE / script, folder)
-        command = [python, *words, script, *map(str, arguments)]
-        ended = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True)
-    if ended.returncode:
-        sys.exit(f"{' '.join(command)} has failed:\n{ended.stderr}")
-    return json.loads(ended.stdout.splitlines()[-1])
+def run(commands: Sequence[Sequence[str]]) -> list[tuple[float, Any]]:
+    """Time these commands in turns. Returns each one's seconds, and the JSON that it prints."""
+    env = os.environ | ENVIRONMENT | {"CUDA_VISIBLE_DEVICES": "-1"}
+    timed = []
+    with tempfile.TemporaryDirectory() as parent:
+        for number, words in enumerate(commands):
+            (folder := Path(parent, str(number))).mkdir()
+            script = next(word for word in words if word.endswith(".py"))
+            shutil.copy(HERE / script, folder)
+            launch = Launch(words=words, folder=folder, env=env, log=folder.with_suffix(".log"))
+            timed.append(Command(script, [launch]))
+        take_turns(timed)
+    if any(command.failure for command in timed):
+        sys.exit(1)
+    runs = [command.runs[0] for command in timed]
+    return [(x.seconds, json.loads(x.find(r"^([\[{].*[]}])$")[-1][1])) for x in runs]
 
 
 def adapters(pythons: Mapping[str, str]) -> Figures:
-    plain = run(sys.executable, [], "_own_cost_adapters.py", 6)[2:]
+    script = "_own_cost_adapters.py"
+    words = [*WITH_JOINER, "--parts", "1:1", "--delay", script, "22"]
+    commands = [[sys.executable, script, "10"], *([python, *words] for python in pythons.values())]
+    plain, *shared = (steps[6:] for _, steps in run(commands))
     passes = median(step["passes"] for step in plain)
     rest = median(step["step"] - step["passes"] for step in plain)
     own = {}
-    for name, python in pythons.items():
-        words = [*WITH_JOINER, "--parts", "1:1", "--delay"]
-        steps = run(python, words, "_own_cost_adapters.py", 22)[6:]
+    for name, steps in zip(pythons, shared, strict=True):
         if fmean(step["calls"] for step in steps) > 0.7:
             sys.exit(f"the joiner of {name} has computed too few calls")
         costs = [step["step"] - step["calls"] * passes - rest for step in steps]
@@ -77,36 +84,26 @@ def adapters(pythons: Mapping[str, str]) -> Figures:
 
 
 def short(pythons: Mapping[str, str]) -> Figures:
-    def length(python: str, words: Sequence[str]) -> float:
-        times = run(python, words, "_own_cost_short.py", 3000)
-        return times["steps"] / times["units"]
-
-    plain = length(sys.executable, [])
+    script = ["_own_cost_short.py", "3000"]
+    cases = {"with nobody joined": SHARE, "with a useless joiner": WITH_JOINER}
+    shared = [[python, *words, *script] for words in cases.values() for python in pythons.values()]
+    lengths = (x["steps"] / x["units"] for _, x in run([[sys.executable, *script], *shared]))
+    plain = next(lengths)
     return {
         f"steps of 2 ms {case}, times as long as under `python`": {
-            name: length(python, words) / plain for name, python in pythons.items()
+            name: next(lengths) / plain for name in pythons
         }
-        for case, words in (("with nobody joined", SHARE), ("with a useless joiner", WITH_JOINER))
+        for case in cases
     }
 
 
 def start(pythons: Mapping[str, str]) -> Figures:
     """torch's own start varies by more than thinwire's takes, so each run leaves it out."""
-
-    def outside_torch(python: str, words: Sequence[str]) -> list[float]:
-        began = now()
-        in_torch = run(python, words, "_own_cost_empty.py", *standard)
-        return [end - begin - x for begin, end, x in zip(began, now(), in_torch, strict=True)]
-
-    standard = standard_modules_of_torch()
-    plain = outside_torch(sys.executable, [])
-    shared = {name: outside_torch(python, SHARE) for name, python in pythons.items()}
-    return {
-        f"the {clock} that `share` adds to an empty training, s": {
-            name: seconds[index] - plain[index] for name, seconds in shared.items()
-        }
-        for index, clock in enumerate(["time", "processor time"])
-    }
+    script = ["_own_cost_empty.py", *standard_modules_of_torch()]
+    commands = [[sys.executable, *script], *([x, *SHARE, *script] for x in pythons.values())]
+    plain, *shared = (seconds - printed["in_torch"] for seconds, printed in run(commands))
+    added = {name: seconds - plain for name, seconds in zip(pythons, shared, strict=True)}
+    return {"the time that `share` adds to an empty training, s": added}
 
 
 @functools.cache
@@ -114,12 +111,6 @@ def standard_modules_of_torch() -> list[str]:
     code = "import sys, torch; print(*sys.modules)"
     names = subprocess.check_output([sys.executable, "-c", code], text=True).split()
     return [name for name in names if name.partition(".")[0] in sys.stdlib_module_names]
-
-
-def now() -> tuple[float, float]:
-    """The time, and the processor time of the commands that have ended."""
-    times = os.times()
-    return time.perf_counter(), times.children_user + times.children_system
 
 
 PARTS: dict[str, Callable[[Mapping[str, str]], Figures]] = {

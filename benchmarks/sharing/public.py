@@ -1,7 +1,8 @@
 """Other people's scripts under `python` and under `thinwire share`, on Linux.
 
     python benchmarks/sharing/public.py same SCRIPTS [NAME ...]    # files, weights, joiner's part
-    python benchmarks/sharing/public.py time SCRIPTS [NAME ...]    # the defaults, by the clock
+    python benchmarks/sharing/public.py time SCRIPTS [NAME ...]    # the defaults, timed in turns
+    python benchmarks/sharing/public.py error SCRIPTS NAME         # the timer's own error
     python benchmarks/sharing/public.py loss SCRIPTS [NAME ...]    # the defaults' final loss
 
 SCRIPTS has a folder for each script:
@@ -10,17 +11,26 @@ SCRIPTS has a folder for each script:
     NAME/case.json   {"command": "train.py --epochs 1", "longer": "--epochs 9", "env": {}}
     NAME/...         what each host would download itself, such as data/ or home/.cache/
 
-`time` and `loss` append "longer" to the command, and give each host one core. `loss` runs three
-seeds, which also replace {seed} in the command. It needs "loss" in case.json: a regular expression
-whose group is a loss that the script prints. The mean of the last third of the matches counts.
-"timed" may give that longer command whole, "python" may name another environment's Python, and
-"share" may have further options for each mode. "length" is a number of steps or epochs, which
-replaces {length} in the command and in the project's file that "length_in" names.
+case.json may also have these keys:
+
+    longer, timed   For all modes but `same`: words that are appended, or the whole command.
+    length          The steps or epochs. They replace {length} in the command, and in the
+                    project's file that "length_in" names.
+    loss            A regular expression whose group is a loss that the script prints. The mean of
+                    the last third of its matches counts. With "last_loss", the last match does.
+    ddp             The words that halve the batch, if the script runs under torchrun on CPUs.
+    is_long         Whether `time` also finds the limit: the pace of two copies of `python`.
+    limit_length    The length of a separate round for that, if memory is short for all at once.
+    python, share   Another environment's Python, and further options of `share` by mode.
+
+`time` compares `python` on one thread with `share --devices cpu,cpu`. `error` times two copies of
+one command in the same way, five times. Both always measure anew, and append to --results.
+tables.py makes the docs' tables from that file. `loss` runs three seeds, which also replace {seed}.
 
 `same --stop N` ends each script after N steps, before a long training has amplified the rounding.
 
-Everything runs in a network namespace without a route out. A finished run is kept in --out, and
---again repeats it.
+Everything runs in a network namespace without a route out. All logs and working folders are kept in
+--out. `same` and `loss` repeat a run that is there only with --again.
 
 `make bench` leaves this script out: it needs arguments.
 """
@@ -28,31 +38,33 @@ Everything runs in a network namespace without a route out. A finished run is ke
 from __future__ import annotations
 
 import argparse
-import contextlib
 import json
 import os
 import re
 import shlex
 import shutil
-import signal
-import subprocess
 import sys
+import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from statistics import mean
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from common._tables import seconds_cell, speed_up_cell
-from thinwire._base.allocator import variables_to_keep_memory
+from common._code import measured_code
+from common._processes import Launch, Run
+from common._stored_rows import Row, StoredRows
+from common._turns import Command, noting_steps, say
+from sharing import tables
+from sharing._rounds import ONE_PC_OPTIONS, has_failed, time_round, warm_up
+from sharing._runs import ENVIRONMENT, JOIN, SHARE, run_at_once
 
-PROBE = Path(__file__).resolve().with_name("public_probe")
 OPTIONS = {
     "same": ["--hosts", "2", "--parts", "1:1", "--bits", "32"],
     "parts": ["--hosts", "2", "--parts", "1:1"],  # for tools.py: `same`, but nothing is held still
-    "time": [],
+    "time": ONE_PC_OPTIONS,
     "loss": ["--hosts", "2"],
 }
 TIMED = ("time", "loss")
@@ -64,14 +76,9 @@ NUDGED = tuple(f"nudged-{seed}" for seed in range(6))
 STAMP = re.compile(r"(?<=tfevents).*|\d{4}-\d\d-\d\d[-\d_]*|\d{10}\.\d+")
 """The dates and process ids in names, which differ between any two runs."""
 
-OFFLINE = {
-    "HF_HUB_OFFLINE": "1",
-    "HF_HUB_DISABLE_TELEMETRY": "1",
-    "WANDB_MODE": "disabled",
-    "MPLBACKEND": "agg",
-    "RES_OPTIONS": "attempts:0",
-    **variables_to_keep_memory(),  # which `share` would otherwise have alone
-}
+ANY_LOSS = r"(?i)loss\w*['\":= ]+(\d+\.\d+)"
+TORCHRUN = ["-m", "torch.distributed.run", "--nproc-per-node", "2", "--master-port", "29511"]
+DDP_ON_CPUS = {"ACCELERATE_USE_CPU": "true", "GLOO_SOCKET_IFNAME": "lo"}
 NOTEBOOK = """
 import json, sys
 for cell in json.load(open(sys.argv[1]))["cells"]:
@@ -99,6 +106,7 @@ class Script:
         stop: int = 0,
     ):
         case = json.loads((source / "case.json").read_text("utf-8"))
+        self.case = case
         self.out = out
         self._source = source
         self._mode = mode
@@ -108,7 +116,6 @@ class Script:
         self._variables = case.get("env", {})
         self._python = Path(case.get("python", sys.executable))
         self.options = [*OPTIONS[mode], *case.get("share", {}).get(mode, "").split()]
-        self._loss_pattern = case["loss"] if mode == "loss" else ""
         longer = case.get("timed", f"{case['command']} {case.get('longer', '')}")
         command = longer if mode in TIMED else case["command"]
         self.length: int | None = length or case.get("length")
@@ -127,17 +134,29 @@ class Script:
         """All that a run has printed."""
         return (self.out / f"{run}.log").read_text("utf-8", "replace")
 
-    def steps(self, run: str) -> list[float]:
-        """When each step of a timed run ended, in seconds."""
-        file = self.out / f"{run}.steps"
-        return [float(word) for word in file.read_text("utf-8").split()] if file.exists() else []
+    def final_loss(self, run: str) -> float | None:
+        """The loss that case.json asks for, or else the last one that the run has printed."""
+        pattern = self.case.get("loss") or self.case.get("last_loss", ANY_LOSS)
+        losses = [float(text) for text in re.findall(pattern, self.log(run))]
+        first = 2 * len(losses) // 3 if "loss" in self.case else -1
+        return mean(losses[first:]) if losses else None
 
-    def final_loss(self, run: str) -> float:
-        """The mean of the last third of the losses that a run has printed."""
-        losses = [float(text) for text in re.findall(self._loss_pattern, self.log(run))]
-        if not losses:
-            raise SystemExit(f"{self.out / run}.log has no match of {self._loss_pattern}")
-        return mean(losses[2 * len(losses) // 3 :])
+    def time(self, ways: dict[str, str], is_warm: bool) -> Row:
+        """Time these ways in turns, each under its name. Returns their figures."""
+        commands = []
+        for name, way in ways.items():
+            runs = {"limit-1": "python", "limit-2": "python"} if way == "limit" else {name: way}
+            launches = [self._launch(run, kind) for run, kind in runs.items()]
+            commands.append(Command(name, launches, is_sampled=way == "limit" and len(ways) > 2))
+
+        def loss_and_files(run: Run) -> Row:
+            name = run.launch.log.stem
+            return {"loss": self.final_loss(name), "files": len(self._written(name))}
+
+        say(f"Timing {', '.join(ways)} in {self.out}")
+        if not is_warm:
+            warm_up(self._launch("warm-up", "python"))
+        return time_round(commands, loss_and_files, self._timeout)
 
     def distance(self, run: str) -> float:
         """How far a run's last weights are from those of `python`, over their whole change."""
@@ -154,82 +173,62 @@ class Script:
         return text.replace("{length}", str(self.length))
 
     def _run(self, run: str) -> dict[str, Any]:
-        words = ["-c", NOTEBOOK] if self.command[0].endswith(".ipynb") else []
-        command = list(self.command)
-        if run == "share":
-            words = ["-m", "thinwire", "share", "--listen", "127.0.0.2:0", "--out", "../record"]
-            words += self.options
-        elif program := shutil.which(command[0], path=self._python.parent):
-            command[0] = program
-        with contextlib.ExitStack() as stack:
-            first = stack.enter_context(self._started(run, [*words, *command]))
-            began = time.monotonic()
-            joiner = None
-            while first.poll() is None and time.monotonic() < began + self._timeout:
-                if joiner is None and (match := re.search(r"join (tw\w+)\s", self.log(run))):
-                    words = ["-m", "thinwire", "join", "--yes", "--name", "second", match[1]]
-                    joiner = stack.enter_context(self._started("joiner", words))
-                elif joiner is not None and joiner.poll() and self._mode != "time":
-                    with contextlib.suppress(subprocess.TimeoutExpired):
-                        first.wait(30)  # or it waits for another joiner
-                    break
-                time.sleep(0.05)
-            result = {"code": first.poll(), "seconds": time.monotonic() - began}
-        written = files_in(self.out / run / "project") - files_in(self._source / "project")
-        return result | {"files": sorted(written)}
+        ways = {"share": "share", "joiner": "joiner"} if run == "share" else {run: "python"}
+        launches = [self._launch(name, way) for name, way in ways.items()]
+        first = run_at_once(launches, self._timeout)[0]
+        return {"code": first.code, "seconds": first.seconds, "files": self._written(run)}
+
+    def _written(self, run: str) -> list[str]:
+        return sorted(files_in(self.out / run / "project") - files_in(self._source / "project"))
+
+    def _words(self, way: str) -> list[str]:
+        program, *arguments = self.command
+        if way == "joiner":
+            return [*JOIN, "--name", "second"]
+        if way == "share":
+            listen = [] if self._mode == "time" else ["--listen", "127.0.0.2:0"]
+            return [*SHARE, *listen, "--out", "../record", *self.options, *self.command]
+        if way == "ddp":
+            return [*TORCHRUN, *self.command, *shlex.split(self.case["ddp"])]
+        if program.endswith(".ipynb"):
+            return ["-c", NOTEBOOK, *self.command]
+        return [shutil.which(program, path=self._python.parent) or program, *arguments]
 
     def _probe_variables(self, run: str) -> dict[str, str]:
-        is_joiner = run == "joiner"
-        env = {"PYTHONPATH": str(PROBE)}
         if self._mode == "time":
-            return {} if is_joiner else env | {"PROBE_STEPS": f"{self.out / run}.steps"}
+            return {}
+        is_joiner = run == "joiner"
         seed = str(self._seed + is_joiner)
-        env |= {"PROBE_SEED": seed, "PYTHONHASHSEED": seed}
+        env = {"PROBE_SEED": seed, "PYTHONHASHSEED": seed}
         if self._mode not in TIMED:
             env |= {"PROBE_STILL": "1"} if self._mode == "same" else {}
-            env |= {} if is_joiner else {"PROBE_WEIGHTS": f"{self.out / run}.pt"}
             env |= {"PROBE_NUDGE": str(NUDGED.index(run))} if run in NUDGED else {}
-            if self._stop and not is_joiner:
-                env |= {"PROBE_STEPS": f"{self.out / run}.steps", "PROBE_STOP": str(self._stop)}
+            if not is_joiner:
+                env |= {"PROBE_WEIGHTS": f"{self.out / run}.pt", "PROBE_STOP": str(self._stop)}
         return env
 
-    @contextlib.contextmanager
-    def _started(self, run: str, words: Sequence[str]) -> Iterator[subprocess.Popen[bytes]]:
-        import termios
-
+    def _launch(self, run: str, way: str) -> Launch:
+        """Fill a new folder for the run."""
         host = self.out / run
-        is_joiner = run == "joiner"
-        shutil.rmtree(host, ignore_errors=True)
-        for suffix in (".pt", ".steps"):
-            host.with_suffix(suffix).unlink(missing_ok=True)
+        is_joiner = way == "joiner"
+        for folder in (host, host.with_suffix(".steps")):
+            shutil.rmtree(folder, ignore_errors=True)
+        host.with_suffix(".pt").unlink(missing_ok=True)
         shutil.copytree(self._source, host, ignore=lambda *_: ["project"] if is_joiner else [])
         if self._length_file and not is_joiner:
             file = host / "project" / self._length_file
             file.write_text(self._with_length(file.read_text("utf-8")), "utf-8")
         (host / "home").mkdir(exist_ok=True)
-        path = f"{self._python.parent}:{os.environ['PATH']}"
-        env = {"PATH": path, "HOME": str(host / "home"), "OMP_NUM_THREADS": "1"}
-        command = [str(self._python), "-u", *words]
-        if self._mode in TIMED:
-            command = ["taskset", "-c", str(sorted(os.sched_getaffinity(0))[is_joiner]), *command]
-        keyboard, terminal = os.openpty()  # scripts ask their terminal for its width
-        termios.tcsetwinsize(terminal, (24, 100))
-        with open(f"{host}.log", "wb") as log, open(keyboard, "rb"), open(terminal, "rb"):
-            process = subprocess.Popen(
-                command,
-                cwd=host if is_joiner else host / "project",
-                env=env | OFFLINE | self._probe_variables(run) | self._variables,
-                stdin=terminal,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
-            try:
-                yield process
-            finally:
-                with contextlib.suppress(ProcessLookupError):
-                    os.killpg(process.pid, signal.SIGKILL)
-                process.wait()
+        env = {"PATH": f"{self._python.parent}:{os.environ['PATH']}", "HOME": str(host / "home")}
+        env |= DDP_ON_CPUS if way == "ddp" else {}
+        launch = Launch(
+            words=[str(self._python), *self._words(way)],
+            folder=host if is_joiner else host / "project",
+            env=env | ENVIRONMENT | self._variables | self._probe_variables(run),
+            log=host.with_suffix(".log"),
+            has_terminal=True,
+        )
+        return noting_steps(launch)
 
 
 def files_in(folder: Path) -> set[str]:
@@ -247,12 +246,6 @@ def joiners_part(*scripts: Script) -> str:
     return f"{100 * total / len(scripts):.0f} %"
 
 
-def late_step(ends: Sequence[float]) -> float:
-    """The mean seconds from one step to the next, in the last third of the steps."""
-    count = len(ends) // 3
-    return (ends[-1] - ends[-1 - count]) / count
-
-
 def files_cell(script: Script) -> str:
     """Whether both commands have written files of the same names."""
     written = (script.result(run)["files"] for run in ("share", "python"))
@@ -260,22 +253,11 @@ def files_cell(script: Script) -> str:
     return f"the same {len(ours)}" if ours == theirs else f"others: {sorted({*ours} ^ {*theirs})}"
 
 
-def time_cells(script: Script) -> list[str]:
-    """The gain from start to exit, and the gain in pace once the start is over."""
-    plain, shared = (script.result(run)["seconds"] for run in ("python", "share"))
-    plain_ends, shared_ends = (script.steps(run) for run in ("python", "share"))
-    cells = [f"{seconds_cell([seconds])} s" for seconds in (plain, shared)]
-    cells += [f"{speed_up_cell([plain], [shared])}×", joiners_part(script)]
-    if len(plain_ends) != len(shared_ends) or len(plain_ends) < 3:
-        return [*cells, f"no pace from {len(plain_ends)} and {len(shared_ends)} steps"]
-    step = late_step(plain_ends)
-    steps = f"{len(plain_ends):,} of {1000 * step:.0f} ms"
-    return [*cells, steps, f"{step / late_step(shared_ends):.2f}×", files_cell(script)]
-
-
 def loss_cells(seeded: Sequence[Script]) -> list[str]:
     """The mean and range of the seeds' final losses."""
     plain, shared = ([script.final_loss(run) for script in seeded] for run in ("python", "share"))
+    if None in plain + shared:
+        return [f"a log in {seeded[0].out.parent} has no loss"]
     ranges = [f"{mean(x):.4f} ({min(x):.4f} to {max(x):.4f})" for x in (plain, shared)]
     return [*ranges, f"{100 * (mean(shared) / mean(plain) - 1):+.2f} %", joiners_part(*seeded)]
 
@@ -285,13 +267,10 @@ def cells_of(seeded: Sequence[Script], mode: str) -> list[str]:
     for script in seeded:
         for run in ("python",) if mode == "python" else ("python", "share"):
             if (code := script.result(run)["code"]) != 0:
-                ending = "no end" if code is None else f"exit code {code}"
-                return [f"{ending}: {script.out / run}.log"]
+                return [f"exit code {code}: {script.out / run}.log"]
     if mode == "loss":
         return loss_cells(seeded)
     (script,) = seeded
-    if mode == "time":
-        return time_cells(script)
     plain = script.result("python")
     if mode == "python":
         return [f"{plain['seconds']:.0f} s", f"{len(plain['files'])} files"]
@@ -302,6 +281,54 @@ def cells_of(seeded: Sequence[Script], mode: str) -> list[str]:
         if 2 * max(nudged, default=0.0) < distance and script.result(run)["code"] == 0:
             nudged.append(script.distance(run))
     return [files, joiners_part(script), f"{distance:.1e}", ", ".join(f"{x:.1e}" for x in nudged)]
+
+
+def add_timing_options(parser: argparse.ArgumentParser, results: str) -> None:
+    """Add the options that `time_case` reads."""
+    add = parser.add_argument
+    add("--ways", nargs="+", choices=["share", "ddp", "limit"], help="to time beside `python`")
+    add("--repeats", type=int, help="rounds: by default one, and five for `error`")
+    add("--length", type=int, help="other steps or epochs, which the docs' tables leave out")
+    add("--warm", action="store_true", help="skip the untimed start that fills the disk's cache")
+    add("--results", type=Path, default=tables.RESULTS / results)
+    add("--timeout", type=float, default=1500, help="seconds for one run")
+
+
+def time_case(source: Path, out: Path, args: argparse.Namespace) -> bool:
+    """Make and store a case's rounds, and print its figures. Returns whether all ended well."""
+    case = json.loads((source / "case.json").read_text("utf-8"))
+    if args.length and "length" not in case:
+        sys.exit(f'--length needs a "length" in {source / "case.json"}')
+    if "ddp" in (args.ways or ()) and "ddp" not in case:
+        sys.exit(f'--ways ddp needs a "ddp" in {source / "case.json"}')
+    out.mkdir(parents=True, exist_ok=True)
+
+    def script(length: int | None) -> Script:
+        folder = tempfile.mkdtemp(prefix=f"{source.name}-{time.strftime('%d-%H%M')}-", dir=out)
+        return Script(source, Path(folder), "time", args.timeout, length=length)
+
+    settings = {"table": "long" if case.get("is_long") else "short", "case": source.name}
+    offered = {"share": True, "ddp": "ddp" in case, "limit": case.get("is_long")}
+    ways = {way: way for way in ["python", *(args.ways or filter(offered.get, offered))]}
+    if args.mode == "error":
+        settings |= {"table": "error", "of": args.of}
+        ways = {args.of: args.of, "again": args.of}
+    settings |= {"length": args.length} if args.length else {}
+    is_limit_apart = "limit_length" in case and len(ways) > 2 and ways.pop("limit", None)
+    store = StoredRows(args.results)
+    is_complete = True
+    for repeat in range(args.repeats or (5 if args.mode == "error" else 1)):
+        code = measured_code()
+        figures = {}
+        if is_limit_apart:
+            length = min(args.length or case["length"], case["limit_length"])
+            figures = script(length).time({"python": "python", "limit": "limit"}, is_warm=True)
+        is_warm = bool(args.warm or repeat or is_limit_apart)
+        figures |= script(args.length).time(ways, is_warm)
+        store.add(settings, code | {"length": args.length or case.get("length"), "ways": figures})
+        is_complete &= not has_failed(figures)
+    print(tables.of_case(settings, store.of_latest_code(settings)), end="\n\n", flush=True)
+    return is_complete
 
 
 def leave_the_network() -> None:
@@ -317,38 +344,41 @@ def main() -> None:
     columns = {
         "python": ["time", "files"],
         "same": ["files", "joiner's part", "weights", "`python`, nudged"],
-        "time": [
-            "`python`",
-            "`share`",
-            "speed-up",
-            "joiner's part",
-            "steps",
-            "in the last third",
-            "files",
-        ],
         "loss": ["`python`", "`share`", "difference", "joiner's part"],
     }
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    parser.add_argument("mode", choices=columns, help="`python` only tries the scripts alone")
+    parser.add_argument(
+        "mode", choices=[*columns, "time", "error"], help="`python` only tries the scripts alone"
+    )
     parser.add_argument("scripts", type=Path)
     parser.add_argument("names", nargs="*")
     parser.add_argument("--out", type=Path, help="by default SCRIPTS-runs")
     parser.add_argument("--stop", type=int, default=0, help="steps after which `same` ends a run")
     parser.add_argument("--again", action="store_true")
-    parser.add_argument("--timeout", type=float, default=300, help="seconds for one run")
+    parser.add_argument("--of", choices=["python", "share"], default="python", help="for `error`")
+    add_timing_options(parser, "share_scripts.jsonl")
     args = parser.parse_args()
-    if args.stop and args.mode in TIMED:
+    if args.mode in columns and (args.ways or args.repeats or args.length):
+        parser.error(f"--ways, --repeats and --length have no effect on `{args.mode}`")
+    known = sorted(case.parent.name for case in args.scripts.glob("*/case.json"))
+    if unknown := [name for name in args.names or known or ["*"] if name not in known]:
+        parser.error(f"there is no {args.scripts / unknown[0] / 'case.json'}")
+    if args.stop and args.mode in (*TIMED, "error"):
         parser.error(f"--stop has no effect on `{args.mode}`")
     leave_the_network()
     scripts = args.scripts.resolve()
     mode = "same" if args.mode == "python" else args.mode
     out = (args.out or Path(f"{scripts}-runs")).resolve()
     out /= f"{mode}-{args.stop}" if args.stop else mode
+    names = args.names or known
+    if args.mode not in columns:
+        failed = [name for name in names if not time_case(scripts / name, out, args)]
+        sys.exit(f"Runs have failed in: {', '.join(failed)}" if failed else 0)
     print("| script |", " | ".join(columns[args.mode]), "|")
     print("|---" * (len(columns[args.mode]) + 1) + "|")
-    for name in args.names or sorted(case.parent.name for case in scripts.glob("*/case.json")):
+    for name in names:
         folders = {seed: f"{name}/{seed}" for seed in SEEDS} if mode == "loss" else {0: name}
         seeded = [
             Script(scripts / name, out / folder, mode, args.timeout, seed, stop=args.stop)

@@ -3,10 +3,10 @@
     python benchmarks/sharing/public_cases.py CLONES SCRIPTS --text book.txt --cifar cifar10.npz
 
 CLONES holds the repositories that docs/results/share_scripts.md names, karpathy/minGPT and
-huggingface/evaluate, each in a folder of its name. This fills SCRIPTS/time and SCRIPTS/loss. It
-makes models, data and lengths small, by flags where a script has them, and else by the edits below.
-An edit that finds nothing to change is an error. Models come from the hub, and go to
-SCRIPTS/models.
+huggingface/evaluate, each in a folder of its name. This fills SCRIPTS/time with runs of about a
+minute, SCRIPTS/long with runs of about nine, and SCRIPTS/loss. It makes models and data small, by
+flags where a script has them, and else by the edits below. An edit that finds nothing to change is
+an error. Models come from the hub, and go to SCRIPTS/models.
 
 It needs the packages of `make test`, and diffusers, evaluate, jsonargparse[signatures], keras,
 matplotlib and tiktoken. A case that is already there is kept.
@@ -238,18 +238,18 @@ def peft_sequence(project: Project) -> Case:
     return {"command": "LoRA.ipynb"}
 
 
-def peft_images(project: Project) -> Case:
+def peft_images(project: Project, num_images: int = 1422, batch: int = 32) -> Case:
     from transformers import ViTConfig, ViTImageProcessor, ViTModel
 
     name = "image_classification_peft_lora.ipynb"
     project.copy(f"peft/examples/image_classification/{name}")
     project.copy("evaluate/metrics/accuracy", "accuracy")
-    project.write_cifar("images", 1422)
+    project.write_cifar("images", num_images)
     shape = {"hidden_size": 192, "intermediate_size": 768, "num_attention_heads": 3}
     config = ViTConfig(**shape, num_hidden_layers=6, image_size=32, patch_size=8)
     ViTModel(config).save_pretrained(model := project.models / "vit")
     ViTImageProcessor(size={"height": 32, "width": 32}).save_pretrained(model)
-    edits = assigned(model_checkpoint=str(model), batch_size=32)
+    edits = assigned(model_checkpoint=str(model), batch_size=batch)
     edits |= {r"^notebook_login\(\)": "", r'"food101"': '"imagefolder", data_dir="images"'}
     edits |= {r"(fp16|push_to_hub)=True": r"\1=False", r'load\("accuracy': 'load("./accuracy'}
     edits |= {'"query", "value"': '"q_proj", "v_proj"'}
@@ -267,9 +267,10 @@ def olora(project: Project) -> Case:
     }
 
 
-def smollm(project: Project) -> Case:
+def smollm(project: Project, num_texts: int = 240, characters: int = 200) -> Case:
     project.copy("smollm/text/finetuning/train.py")
-    project.write_rows("texts/all/train.jsonl", ({"content": x} for x in project.pieces(240, 200)))
+    rows = ({"content": text} for text in project.pieces(num_texts, characters))
+    project.write_rows("texts/all/train.jsonl", rows)
     edits = {r"device_map=.*": 'device_map="cpu",', "max_seq_length=": "max_length="}
     project.edit("train.py", edits | {'"wandb"': '"none"'})
     return {
@@ -307,6 +308,46 @@ def keras(project: Project) -> Case:
     arrays = 'x_train, y_train, x_test, y_test = np.load("digits.npz").values()'
     project.edit("mnist_convnet.py", edits | {r".*load_data\(\)": arrays})
     return {"command": "mnist_convnet.py", "env": {"KERAS_BACKEND": "torch"}}
+
+
+def long_smollm(project: Project) -> Case:
+    return smollm(project, num_texts=1800, characters=600) | {
+        "longer": "--max_seq_length 128 --max_steps {length}",
+        "length": 300,
+        "ddp": "--gradient_accumulation_steps 2",
+        "loss": f"'loss': '?{PRINTED_LOSS}",
+    }
+
+
+def long_peft_images(project: Project) -> Case:
+    """The number of images and the batch are the notebook's."""
+    case = peft_images(project, num_images=5000, batch=128)
+    project.edit_notebook(case["command"], {"num_train_epochs=5": "num_train_epochs={length}"})
+    return case | {
+        "length": 18,
+        "length_in": case["command"],
+        "last_loss": f"'eval_loss': '?{PRINTED_LOSS}",
+        "env": {"PROBE_SEED": "1"},  # or each way would hold out other images
+    }
+
+
+def long_dreambooth(project: Project) -> Case:
+    return dreambooth(project) | {
+        "longer": "--seed 1 --max_train_steps {length}",
+        "length": 750,
+        "ddp": "--train_batch_size 2",
+        "loss": f"loss={PRINTED_LOSS}",
+    }
+
+
+def long_nanogpt(project: Project) -> Case:
+    """The interval is its configuration's, and its README advises 20 batches on a CPU."""
+    return nanogpt(project) | {
+        "longer": "--eval_interval=250 --eval_iters=20 "
+        "--max_iters={length} --lr_decay_iters={length}",
+        "length": 1000,
+        "last_loss": f"val loss {PRINTED_LOSS}",
+    }
 
 
 def chargpt(project: Project) -> Case:
@@ -355,6 +396,7 @@ CASES: dict[str, list[Callable[[Project], Case]]] = {
         *(early_stopping, peft_sequence, peft_images, olora, smollm),
         *(lightning_backbone, dreambooth),
     ],
+    "long": [long_smollm, long_peft_images, long_dreambooth, long_nanogpt],
     "loss": [chargpt, dora, siamese],
 }
 
@@ -368,16 +410,17 @@ def main() -> None:
     parser.add_argument("scripts", type=Path)
     parser.add_argument("--text", type=Path, required=True, help="Tiny Shakespeare")
     parser.add_argument("--cifar", type=Path, required=True, help="CIFAR-10's .npz file")
+    parser.add_argument("--only", nargs="+", choices=CASES, default=list(CASES))
     args = parser.parse_args()
-    for mode, cases in CASES.items():
-        for make in cases:
-            folder = args.scripts / mode / make.__name__.replace("_", "-")
+    for mode in args.only:
+        for make in CASES[mode]:
+            folder = args.scripts / mode / make.__name__.removeprefix("long_").replace("_", "-")
             if not (folder / "case.json").exists():
                 print(folder, flush=True)
                 shutil.rmtree(folder, ignore_errors=True)
                 (folder / "project").mkdir(parents=True)
                 torch.manual_seed(0)
-                case = make(Project(folder / "project", args))
+                case = make(Project(folder / "project", args)) | {"is_long": mode == "long"}
                 write(folder / "case.json", json.dumps(case, indent=1))
 
 

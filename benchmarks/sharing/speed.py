@@ -1,7 +1,7 @@
 """The steps of `thinwire share` beside those of `python`, with sleeps or simulated GPUs.
 
     python benchmarks/sharing/speed.py pc llama hosts
-    python benchmarks/sharing/speed.py pc --only 11M --again --verbose
+    python benchmarks/sharing/speed.py pc --only 11M --verbose
     python benchmarks/sharing/speed.py llama --only "one PC" --beside OTHER/.venv/bin/python
 
 pc       Two devices in one PC, with the real bytes of three models, and DDP over gloo.
@@ -15,7 +15,8 @@ its defaults, but waits for all hosts before the first step. `pc` and `hosts` ti
 the first 20, so the recurring checks count. `llama` times a few steps between two checks.
 The simulated GPU is that of tests/helpers, an RTX 4090 by published figures.
 
-It needs root and two idle cores. Each run is kept in `--out`, and is not repeated.
+It needs root and two idle cores. It always measures anew, and appends to `--out`. Its tables count
+all stored runs of this code.
 
 `make bench` leaves this script out: it needs root and half an hour.
 """
@@ -24,7 +25,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import functools
 import math
 import re
 import sys
@@ -35,9 +35,11 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from common._code import measured_code
 from common._spread import spread
 from common._stored_rows import Row, StoredRows
 from common._tables import markdown
+from common._turns import say
 from common.netns import why_not
 from sharing._speed_cases import EXCHANGE, HERE, TABLES, Scenario
 from sharing._speed_runs import Job, forked_pythons, run_side_by_side, version_of
@@ -45,23 +47,23 @@ from sharing._speed_table import cells_of, describe_costs, overview
 
 LLAMA_VALUES = 42_000_000
 
-say = functools.partial(print, file=sys.stderr, flush=True)
-
 
 class Benchmark:
-    """Makes the runs that the command line asks for and that are missing, and prints tables."""
+    """Makes the runs that the command line asks for, and prints tables."""
 
     def __init__(self, args: argparse.Namespace):
         self._args = args
         self._store = StoredRows(args.out)
+        self._code = measured_code()
         self.is_complete = True
 
     def table(self, name: str) -> None:
         """Print one of `TABLES`."""
         scenarios = self._chosen(TABLES[name])
-        ways = {label: self._ways(scenario) for label, scenario in scenarios.items()}
+        together = self._args.together if name == "hosts" else 0
+        ways = {label: self._ways(scenario, together) for label, scenario in scenarios.items()}
         jobs = [job for by_way in ways.values() for repeats in by_way.values() for job in repeats]
-        self._run(jobs, self._args.together if name == "hosts" else 0)
+        self._run(jobs, together)
         rows = [
             {"scenario": label, "way": way, **cells_of(scenarios[label], *results)}
             for label, by_way in ways.items()
@@ -84,7 +86,8 @@ class Benchmark:
         """Print the time of each stage of an exchange."""
         from sharing._codec_times import codec_times
 
-        times = self._store.get({"codecs": 4}, lambda: codec_times(LLAMA_VALUES, bits=4))
+        times = codec_times(LLAMA_VALUES, bits=4)
+        self._store.add({"codecs": 4}, self._code | times)
         for stage, seconds in times.items():
             print(f"On a CPU, in 4 bits, {stage} in {spread(seconds)} s.")
 
@@ -97,7 +100,7 @@ class Benchmark:
                 chosen[name] = replace(scenario, script=script)
         return chosen
 
-    def _ways(self, scenario: Scenario) -> dict[str, list[Job]]:
+    def _ways(self, scenario: Scenario, together: int = 0) -> dict[str, list[Job]]:
         """The repeats of each line that the scenario has in its table."""
         ways = {"`share`": Job(scenario, "share")}
         if beside := self._args.beside:
@@ -105,37 +108,34 @@ class Benchmark:
         if scenario.has_ddp:
             ways["DDP over gloo"] = Job(scenario, "DDP")
         repeats = range(self._args.repeats)
-        return {way: [replace(job, repeat=i) for i in repeats] for way, job in ways.items()}
+        return {
+            way: [replace(job, repeat=i, together=together) for i in repeats]
+            for way, job in ways.items()
+        }
 
     def _run(self, jobs: Iterable[Job], together: int) -> None:
         in_turn = sorted(jobs, key=lambda job: job.repeat)  # so that drift hits all ways alike
         needed = dict.fromkeys(each for job in in_turn for each in (job.alone, job))
-        waves = _waves(list(filter(self._is_missing, needed)), together)
+        waves = _waves(list(needed), together)
         if waves and (reason := why_not()):
             sys.exit(reason)
         with forked_pythons() if waves and together else contextlib.nullcontext():
             for number, wave in enumerate(waves, 1):
                 began = time.perf_counter()
-                run_side_by_side(wave, self._store, say)
+                self.is_complete &= run_side_by_side(wave, self._store, self._code)
                 ways = ", ".join(dict.fromkeys(job.way for job in wave))
                 say(f"{number} of {len(waves)} ({ways}) took {time.perf_counter() - began:.0f} s")
 
-    def _is_missing(self, job: Job) -> bool:
-        is_outdated = self._args.again and job.way == "share" and not job.python
-        return is_outdated or self._store.find(job.settings) is None
-
     def _results(self, repeats: Sequence[Job]) -> tuple[list[Row], list[Row]] | None:
-        """Those of `python`, and those of the repeats. None if one of them has failed."""
-        alone = dict.fromkeys(job.alone for job in repeats)
-        jobs = [*alone, *repeats]
-        results = [result for job in jobs if (result := self._store.find(job.settings))]
-        if len(results) < len(jobs):
-            self.is_complete = False
+        """This code's runs of `python`, and those of the job. None if either has none."""
+        job = repeats[0]
+        alone, results = (self._store.of_latest_code(x.settings) for x in (job.alone, job))
+        if not all(runs and runs[0].get("code") == self._code["code"] for runs in (alone, results)):
             return None
         if self._args.verbose:
-            for result in results[len(alone) :]:
-                say(repeats[0], *result["lines"], result["first steps"], result["steps"], sep="\n")
-        return results[: len(alone)], results[len(alone) :]
+            for result in results:
+                say(job, *result["lines"], result["first steps"], result["steps"], sep="\n")
+        return alone, results
 
 
 def _waves(jobs: Sequence[Job], together: int) -> list[list[Job]]:
@@ -164,7 +164,7 @@ def main() -> None:
     add("--only", default="", help="a pattern for the scenarios' names")
     add("--repeats", type=int, default=1)
     add("--beside", help="another version's Python, whose share runs too")
-    add("--again", action="store_true", help="measure this version's share anew")
+    add("--again", action="store_true", help="measure anew, which is the default")
     add("--steps", nargs=2, type=int, metavar=("UNTIMED", "TIMED"), help="for a shorter look")
     add("--together", type=int, default=44, help="about so many hosts sleep at once in `hosts`")
     add("--verbose", action="store_true", help="also print thinwire's lines and each step's time")
@@ -179,7 +179,7 @@ def main() -> None:
             benchmark.table(name)
         else:
             getattr(benchmark, name)()
-    sys.exit(0 if benchmark.is_complete else "Runs have failed. The same command tries them again.")
+    sys.exit(0 if benchmark.is_complete else "Runs have failed.")
 
 
 if __name__ == "__main__":

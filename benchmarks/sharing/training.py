@@ -12,14 +12,14 @@
 measured step of `python`, so that an exchange lasts as many steps as on a GPU. With the link `none`
 both cores are in one PC. `calibrate` prints the `--steps` that take one of your cores 315 seconds.
 
-For each seed, `run` first runs `python`, and then two short copies of it at once. Their speed is
-the limit of this machine, whose cores slow each other.
+For each seed and link, `run` makes one round of `python` and the ways. In one PC they take turns,
+and on a link they run one after another. `limit` is two copies of `python` at once.
 `ddp` has the bfloat16 hook, and `torchft` is streaming DiLoCo. All ways keep the script's learning
 rate. A peer begins with the samples of one PC, and starts again with more until its held-out loss
-is at most 0.5 % above that of `python`. Only its last run counts.
+is at most 0.5 % above that of `python`. Each length has its own row.
 
-Runs need root and two idle cores, and torchft as torchft_diloco.py says. Each run is one line of
-`--out`, and is repeated only if you delete that line. Outputs go to build/share_training.log.
+Runs need root and two idle cores, and torchft as torchft_diloco.py says. `run` always measures
+anew, and appends each round to `--out`. It prints the temporary folder that keeps the logs.
 
 `make bench` leaves this script out: it needs arguments.
 """
@@ -31,16 +31,27 @@ import functools
 import importlib.util
 import itertools
 import sys
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from common._code import measured_code
 from common._stored_rows import Row, StoredRows
 from common.netns import why_not
-from sharing._training_cases import HERE, LINKS, LOGGING_STEPS, ONE_PC, PEERS, WORKLOADS, Case
+from sharing import tables
+from sharing._rounds import has_failed
+from sharing._training_cases import (
+    HERE,
+    LINKS,
+    LOGGING_STEPS,
+    ONE_PC,
+    PEERS,
+    TOLERANCE,
+    WORKLOADS,
+    Case,
+)
 from sharing._training_runs import measure
-from sharing._training_table import Pair, compared, limit_table, table, time_table
 
 ROOT = HERE.parents[1]
 BUILD = ROOT / "build"
@@ -61,78 +72,82 @@ class Benchmark:
         self._base = Case(args.workload, args.steps or self._workload.steps)
 
     def run(self) -> None:
-        """Make the missing runs seed by seed, and print the table."""
+        """Make the rounds seed by seed, and print the tables."""
         args = self._args
-        for seed, hosts, link, way in itertools.product(
-            args.seeds, args.hosts, args.links, args.ways
-        ):
-            case = replace(self._base, seed=seed, way=way, link=link, hosts=hosts)
-            self._result(case.alone)
-            if way != "python":
-                self._result(case.limit)
-            if way in PEERS:
-                self._train_to_loss(case)
-            elif way not in ("python", "limit"):
-                self._result(case)
+        is_complete = True
+        for seed, hosts, link in itertools.product(args.seeds, args.hosts, args.links):
+            is_complete &= self._train_to_loss(
+                replace(self._base, seed=seed, link=link, hosts=hosts)
+            )
         self.table()
+        sys.exit(0 if is_complete else "Runs have failed.")
 
     def calibrate(self) -> None:
         """Print the steps that take `python` just over five minutes, by a short run."""
-        result = self._measure(replace(self._base, steps=LOGGING_STEPS))
+        result = measure([replace(self._base, steps=LOGGING_STEPS)], self._data)["python"]
         steps = LOGGING_STEPS + (SECONDS_ALONE - result["seconds"]) / result["step"]
         print(f"--steps {steps:.0f} would take about {SECONDS_ALONE} s")
 
     def table(self) -> None:
-        """Print all stored runs, and where their time goes."""
-        tables = (draw(self._store) for draw in (table, limit_table, time_table))
-        print("\n\n".join(filter(None, tables)))
+        """Print each stored case's rounds of its latest code."""
+        rounds = (row for row in self._store.rows() if "ways" in row["result"])
+        cases = {str(row["settings"]): row["settings"] for row in rounds}
+        for settings in cases.values():
+            print(f"{settings['steps']} steps on {settings['hosts']} hosts:\n")
+            print(tables.of_case(settings, self._store.of_latest_code(settings)), end="\n\n")
+        if not cases:
+            print(f"{self._args.out} has no round yet.")
 
     def chart(self) -> None:
         """Draw the first of the links and hosts."""
         from sharing._training_chart import chart
 
-        scenario = (self._base.workload, self._base.steps, self._args.links[0], self._args.hosts[0])
-        shared: list[Pair] = []
-        rivals = []
-        for pairs in compared(self._store):
-            case = pairs[0].case
-            if (case.workload, case.steps, case.link, case.hosts) != scenario:
-                continue
-            if case.way == "share":
-                shared = pairs
-            elif case.way in PEERS:
-                rivals.append(pairs)
-        if not shared:
-            sys.exit(f"{self._args.out} has no run of share for {scenario}")
-        self._args.svg.write_text(f"{chart(shared, rivals)}\n", "utf-8")
+        settings = self._settings(self._args.links[0], self._args.hosts[0])
+        rounds = [result["ways"] for result in self._store.of_latest_code(settings)]
+        if not (shared := [ways for ways in rounds if "share" in ways and not has_failed(ways)]):
+            sys.exit(f"{self._args.out} has no run of share for {settings}")
+        self._args.svg.parent.mkdir(parents=True, exist_ok=True)
+        self._args.svg.write_text(f"{chart(shared)}\n", "utf-8")
         print(f"wrote {self._args.svg}")
 
-    def _train_to_loss(self, case: Case) -> None:
-        parts = self._args.parts or self._parts(case.way, case.hosts)
-        tuned = TORCHFT if case.way == "torchft" else {}
+    def _train_to_loss(self, alone: Case) -> bool:
+        """Make a round, and more for peers that miss the loss. Returns whether all ended well."""
+        ways = [way for way in self._args.ways if way != "python"]
         for length in self._args.lengths:
-            attempt = replace(case, parts=parts, tuned=tuned, length=length)
-            if Pair(attempt, self._result(attempt), self._result(case.alone)).reaches_loss:
-                return
+            code = measured_code()
+            cases = [alone, *(self._case(alone, way, length) for way in ways)]
+            figures = measure(cases, self._data)
+            named = {self._name(case): figures[case.way] for case in cases}
+            result = code | {"seed": alone.seed, "ways": named}
+            self._store.add(self._settings(alone.link, alone.hosts), result)
+            if has_failed(figures):
+                return False
+            highest = figures["python"]["loss"] * (1 + TOLERANCE)
+            ways = [way for way in ways if way in PEERS and figures[way]["loss"] > highest]
+            if not ways:
+                break
+        return True
+
+    def _case(self, alone: Case, way: str, length: float) -> Case:
+        if way not in PEERS:
+            return replace(alone, way=way)
+        parts = self._args.parts or self._parts(way, alone.hosts)
+        tuned = TORCHFT if way == "torchft" else {}
+        return replace(alone, way=way, parts=parts, tuned=tuned, length=length)
 
     def _parts(self, way: str, hosts: str) -> list[int]:
         workload = self._workload
         return [workload.batch // 2] * 2 if hosts == "equal" else workload.unequal_parts[way]
 
-    def _result(self, case: Case) -> Row:
-        return self._store.get(asdict(case), lambda: self._measure(case))
+    def _name(self, case: Case) -> str:
+        """The way, with a peer's settings where they aren't the usual ones."""
+        name = case.way
+        if case.parts and self._args.parts:
+            name += f", parts {':'.join(map(str, case.parts))}"
+        return name if case.length == 1 else f"{name}, {case.length:g} × the samples"
 
-    def _measure(self, case: Case) -> Row:
-        if reason := why_not():
-            sys.exit(reason)
-        rate = "1gbit"
-        if case.link in LINKS:
-            rate = self._workload.rate(case.link, self._result(case.alone)["step"])
-        BUILD.mkdir(exist_ok=True)
-        print(f"{case.name}, seed {case.seed} {case.link} {case.hosts}", flush=True)
-        result = measure(case, self._data, rate, BUILD / "share_training.log")
-        print(" ", {key: value for key, value in result.items() if key != "curve"}, flush=True)
-        return result
+    def _settings(self, link: str, hosts: str) -> Row:
+        return tables.training_settings(self._base.workload, link, hosts, self._base.steps)
 
     @functools.cached_property
     def _data(self) -> Path:
@@ -158,6 +173,7 @@ def _write_images(cifar: Path) -> Path:
         split: [tensor.clone() for tensor in read(cifar, split, count)]
         for split, count in IMAGES.items()
     }
+    BUILD.mkdir(exist_ok=True)
     torch.save(splits, BUILD / "images.pt")
     return BUILD / "images.pt"
 
@@ -180,7 +196,7 @@ def main() -> None:
     add("--parts", nargs=2, type=int, help="a peer's micro-batches or rows on each host")
     add("--lengths", nargs="+", type=float, default=LENGTHS, help="a peer's samples over one PC's")
     add("--out", type=Path, default=ROOT / "benchmarks/results/share_training.jsonl")
-    add("--svg", type=Path, default=ROOT / "docs/images/share.svg")
+    add("--svg", type=Path, default=BUILD / "share.svg")
     args = parser.parse_args()
     for way in args.ways:
         if way not in ("python", "limit", *PEERS) and way.split()[:1] != ["share"]:
@@ -191,6 +207,8 @@ def main() -> None:
         parser.error(f"a step can't be timed with fewer than {LOGGING_STEPS} steps")
     if "torchft" in args.ways and not importlib.util.find_spec("torchft"):
         parser.error("pip install torchft==0.2.0 opentelemetry-sdk==1.39.0")
+    if args.command in ("run", "calibrate") and (reason := why_not()):
+        sys.exit(reason)
     getattr(Benchmark(args), args.command)()
 
 

@@ -25,7 +25,7 @@ from sharing import _runs, public
 from thinwire.api import demo
 
 def first_run(name, launcher, words, variables, *_):
-    print(json.dumps({{name: variables, "labs": _runs.ENVIRONMENT, "public": public.OFFLINE}}))
+    print(json.dumps({{name: variables, "labs": _runs.ENVIRONMENT, "public": public.ENVIRONMENT}}))
     sys.exit()
 
 demo._run = first_run

@@ -20,30 +20,29 @@ import sys
 sys.path.insert(0, {str(SHARING)!r})
 import tools
 
-def measure(script, mode):
-    seconds = tools.seconds(script, "python")
-    return {{"seconds": seconds, "log": script.log("python")}}
-
-tools.measure = measure
-tools.time_cells = lambda rows: []
+both = tools.Script.time
+tools.Script.time = lambda script, ways, is_warm: both(script, {{"python": "python"}}, is_warm)
+sys.modules["public"].measured_code = dict  # which would compile the package
 tools.leave_the_network = lambda: None
 tools.main()
 """
 
 
 @pytest.mark.parametrize("command", ["-c print({length})", "train.py"])
-def test_each_length_is_run_and_stored_once(tmp_path: Path, command: str) -> None:
+def test_each_length_is_measured_anew_and_stored(tmp_path: Path, command: str) -> None:
     project = tmp_path / "cases/litgpt/project"
     project.mkdir(parents=True)
     (project / "train.py").write_text("print({length})", "utf-8")
     case = {"command": command, "length": 48, "length_in": "train.py"}
+    case |= {"is_long": False, "last_loss": r" (\d+)\n"}
     (project.parent / "case.json").write_text(json.dumps(case), "utf-8")
     results = tmp_path / "results.jsonl"
 
-    for options in ([], ["--length", "5"], ["--length", "48"]):
+    for options in ([], ["--length", "5"], []):
         words = ["time", tmp_path, "litgpt", "--results", results, *options]
         subprocess.run([sys.executable, "-c", ONLY_PYTHON, *words], check=True)
 
     rows = [json.loads(line) for line in results.read_text("utf-8").splitlines()]
-    assert [row["settings"]["length"] for row in rows] == [48, 5]
-    assert [int(row["result"]["log"]) for row in rows] == [48, 5]
+    assert [row["settings"].get("length") for row in rows] == [None, 5, None]
+    assert [row["result"]["length"] for row in rows] == [48, 5, 48]
+    assert [row["result"]["ways"]["python"]["loss"] for row in rows] == [48, 5, 48]

@@ -1,11 +1,12 @@
-"""What public.py puts into each Python that it starts, so that a script needs no edit.
+"""What a benchmark puts into each Python that it starts, so that a script needs no edit.
 
-It acts as soon as the script has imported torch, and knows nothing of thinwire. Each variable
-turns on one thing:
+It knows nothing of thinwire. Each variable turns on one thing, and all but the first act as soon as
+the script has imported torch:
 
+    PROBE_CLOCK     the file with the seconds for which _turns.py has stopped this command
     PROBE_SEED      the seed
     PROBE_STILL     if set, the models have no noise
-    PROBE_STEPS     the file that gets the time of each step
+    PROBE_STEPS     the folder that gets the time of each step and each backward pass
     PROBE_STOP      the number of steps after which the script ends
     PROBE_WEIGHTS   the file that gets each trained tensor's first and last values
     PROBE_NUDGE     the seed by which each weight begins one rounding error away
@@ -14,13 +15,40 @@ turns on one thing:
 from __future__ import annotations
 
 import atexit
+import functools
+import mmap
 import os
 import random
 import sys
 import time
 from importlib.machinery import SourceFileLoader
-from pathlib import Path
 from typing import Any
+
+
+def leave_out_stops(path: str) -> None:
+    """Make Python's monotonic clocks and sleeps stand still while the process is stopped."""
+    with open(path, "rb") as file:
+        stopped = memoryview(mmap.mmap(file.fileno(), 8, access=mmap.ACCESS_READ)).cast("d")
+    real_time = time.monotonic
+    real_sleep = time.sleep
+
+    def now() -> float:
+        while True:
+            before = stopped[0]
+            seconds = real_time() - before
+            if stopped[0] == before:  # no stop has come between the two readings
+                return seconds
+
+    def sleep(seconds: float) -> None:
+        until = now() + seconds
+        real_sleep(seconds)
+        while (left := until - now()) > 0:
+            real_sleep(left)
+
+    # Like the built-in ones, these don't become methods where a class keeps them.
+    time.monotonic = time.perf_counter = staticmethod(now)
+    time.monotonic_ns = time.perf_counter_ns = staticmethod(lambda: int(1e9 * now()))
+    time.sleep = staticmethod(sleep)
 
 
 def hold_still(torch: Any) -> None:
@@ -76,38 +104,44 @@ def note_weights(torch: Any, file: str) -> None:
     atexit.register(write)
 
 
-def note_steps(torch: Any, file: str, last: int) -> None:
-    """Keep the times of the first optimizer's steps, and write them at the exit.
+def note_steps(torch: Any, folder: str, last: int) -> None:
+    """Write the time and the processor time at each backward pass and first optimizer's step.
 
     The script ends after the step of the number `last`, unless that is 0.
 
-    Calls of `loss.backward()` count only in a script without torch's optimizers, since a shared
-    Trainer leaves some of them to the joiner and repeats others in its checks.
+    Passes stand for steps only in a script without torch's optimizers, since a shared Trainer
+    leaves some of them to the joiner and repeats others in its checks.
     """
     from torch.optim.optimizer import register_optimizer_step_post_hook
 
-    steps: dict[int, list[float]] = {}
-    passes: list[float] = []
+    counts = {"steps": 0, "passes": 0}
+    first_optimizer = None
     backward = torch.Tensor.backward
 
+    @functools.cache
+    def file_of(kind: str) -> int:
+        return os.open(f"{folder}/{kind}.{os.getpid()}", os.O_WRONLY | os.O_CREAT, 0o644)
+
+    def note(kind: str) -> None:
+        counts[kind] += 1
+        os.write(file_of(kind), b"%15.4f %15.4f\n" % (time.monotonic(), time.process_time()))
+
     def after_step(optimizer: Any, *_: Any) -> None:
-        steps.setdefault(id(optimizer), []).append(time.monotonic())
-        if len(steps[id(optimizer)]) == last:
-            sys.exit()
+        nonlocal first_optimizer
+        first_optimizer = first_optimizer or id(optimizer)
+        if id(optimizer) == first_optimizer:
+            note("steps")
+            if counts["steps"] == last:
+                sys.exit()
 
     def noted_backward(*args: Any, **options: Any) -> None:
-        if not steps and len(passes) == last > 0:
+        if not counts["steps"] and counts["passes"] == last > 0:
             sys.exit()
         backward(*args, **options)
-        passes.append(time.monotonic())
-
-    def write() -> None:
-        if times := next(iter(steps.values()), passes):
-            Path(file).write_text(" ".join(map(str, times)), "utf-8")
+        note("passes")
 
     register_optimizer_step_post_hook(after_step)
     torch.Tensor.backward = noted_backward
-    atexit.register(write)
 
 
 def load_and_change(loader: Any, module: Any, load: Any = SourceFileLoader.exec_module) -> None:
@@ -124,11 +158,13 @@ def load_and_change(loader: Any, module: Any, load: Any = SourceFileLoader.exec_
             hold_still(module)
         if file := os.environ.get("PROBE_WEIGHTS"):
             note_weights(module, file)
-        if file := os.environ.get("PROBE_STEPS"):
-            note_steps(module, file, int(os.environ.get("PROBE_STOP", 0)))
+        if folder := os.environ.get("PROBE_STEPS"):
+            note_steps(module, folder, int(os.environ.get("PROBE_STOP", 0)))
     elif module.__name__ == "keras" and seed:  # it imports rich, which draws a number when loaded
         random.seed(int(seed))
 
 
+if "PROBE_CLOCK" in os.environ:
+    leave_out_stops(os.environ["PROBE_CLOCK"])
 if any(name.startswith("PROBE_") for name in os.environ):
     SourceFileLoader.exec_module = load_and_change  # type: ignore
