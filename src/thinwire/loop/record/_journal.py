@@ -145,8 +145,11 @@ class Sink(ABC):
         """Add a remark to the record."""
 
     @abstractmethod
-    def end(self, steps: int, samples: int, outcome: str = "") -> None:
-        """All has gone well, and `outcome` is the closing line. All ranks call. May block."""
+    def end(self, steps: int, own_steps: int, samples: int, outcome: str = "") -> None:
+        """All has gone well, and `outcome` is the closing line. All ranks call. May block.
+
+        With steps by speed, this rank's `own_steps` differ from the training's `steps`.
+        """
 
     @abstractmethod
     def fail(self, error: BaseException, steps: int) -> None:
@@ -185,7 +188,7 @@ class VirtualSink(Sink):
         """See `Sink`."""
         self._comm.note(text)
 
-    def end(self, steps: int, samples: int, outcome: str = "") -> None:
+    def end(self, steps: int, own_steps: int, samples: int, outcome: str = "") -> None:
         """See `Sink`: the clock server sees it."""
 
     def fail(self, error: BaseException, steps: int) -> None:
@@ -226,6 +229,7 @@ class Journal:
         self._size = size
         self._every = every
         self.steps = 0
+        self._own_steps = 0
         self.is_handed_over = False
         self._samples = self._counted = 0.0
         self._held: dict[str, Any] | None = None
@@ -272,6 +276,7 @@ class Journal:
         """So many steps are done; the last one, with its samples, counts `stride` times."""
         self._samples = self._counted = self._counted + stride * (self._samples - self._counted)
         self.steps = step
+        self._own_steps += 1
         if self._held is not None:
             self._write()
         if step % self._every < stride or step == stride:
@@ -333,7 +338,7 @@ class Journal:
             self._sink.note(warning)
         progress = self._progress
         outcome = "" if progress is None else progress.end(warnings, self.is_handed_over)
-        self._sink.end(self.steps, round(self._samples), outcome)
+        self._sink.end(self.steps, self._own_steps, round(self._samples), outcome)
 
     def fail(self, error: BaseException) -> None:
         """The loop has ended by an error. Doesn't raise: that error is what matters."""

@@ -168,9 +168,9 @@ class RankSink(Sink):
     def evaluation(self, step: int, samples: int, accuracy: float, loss: float) -> None:
         """See `Sink`: nothing."""
 
-    def end(self, steps: int, samples: int, outcome: str = "") -> None:
+    def end(self, steps: int, own_steps: int, samples: int, outcome: str = "") -> None:
         """See `Sink`."""
-        self._results(steps, samples)
+        self._results(own_steps, samples)
         del self._params  # what is logged later needs no parameters
 
     def fail(self, error: BaseException, steps: int) -> None:
@@ -323,16 +323,17 @@ class RootSink(RankSink):
                     self._draw(self._events.add_scalar, name, value, step)
             self._draw(self._events.flush)
 
-    def end(self, steps: int, samples: int, outcome: str = "") -> None:
+    def end(self, steps: int, own_steps: int, samples: int, outcome: str = "") -> None:
         """See `Sink`."""
         self._end_time = self._time()  # before the others are waited for
-        results = self._results(steps, samples)
+        results = self._results(own_steps, samples)
         text = _counted(results[0]) if self._comm.size > 1 else ""
         if text:
             self._record.note(self._end_time, text)
         readings = [each.energy for each in results if each.energy is not None]
         self._write_end(
             results,
+            steps=steps,
             samples=sum(each.samples for each in results),
             digest=results[0].digest,
             outcome=outcome,
@@ -350,7 +351,6 @@ class RootSink(RankSink):
         self._record.end(
             self._end_time or self._time(),
             [each.totals for each in results],
-            steps=results[0].totals.steps,
             interfaces=interfaces if all(interfaces) else [],
             server_sent=sum(m.sent for m in self._servers),
             wall=time.perf_counter() - self._began,
@@ -360,7 +360,7 @@ class RootSink(RankSink):
     def fail(self, error: BaseException, steps: int) -> None:
         """See `Sink`."""
         try:
-            self._write_end([self._result(steps, 0)], error=error, rank=0)
+            self._write_end([self._result(steps, 0)], steps=steps, error=error, rank=0)
         finally:
             self._close()
 
