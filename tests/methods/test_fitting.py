@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from thinwire.errors import InputError
-from thinwire.methods import SSGD, GTopK, TopK, build_method
-from thinwire.methods._fitting import RULES, Facts, fitted
+from thinwire.methods import ADSP, SSGD, GTopK, TopK, build_method
+from thinwire.methods._fitting import RULES, Facts, fitted, fitted_line
 from thinwire.methods.harm import Cautions
 from thinwire.methods.table import method_from_repr
 
@@ -51,3 +51,9 @@ def test_lr_scale_multiplies_the_rate_and_leaves_released_checkpoints_alone(run_
 def test_lr_scale_is_refused_without_local_steps(name, settings):
     with pytest.raises(InputError, match="needs"):
         build_method(name, settings | {"lr_scale": 2})
+
+
+@pytest.mark.parametrize(("steps", "differs"), [(400, False), (40_000, True)])
+def test_the_line_names_the_paper_s_form_only_if_that_differs(steps, differs):
+    facts = Facts(ranks=2, steps=steps, optimizer="SGD")
+    assert ("paper's form" in fitted_line(fitted(ADSP, facts), facts)) == differs

@@ -190,7 +190,8 @@ def fitted_line(method: Method, facts: Facts) -> str:
     key = next(iter(settings))
     published = method_words(name, **{key: getattr(kind, key)})
     words = method_words(name, **settings)
-    return f"for {training}, {name} runs as {words} (the paper's form is {published})"
+    remark = "" if words == published else f" (the paper's form is {published})"
+    return f"for {training}, {name} runs as {words}{remark}"
 
 
 def resumed_line(method: Method) -> str:
