@@ -30,6 +30,7 @@ HOUSE = Path(__file__).parents[1]
 DOCS = HOUSE / "docs"
 PAGES = [HOUSE / f"{name}.md" for name in ("README", "CONTRIBUTING", "CHANGELOG", "SECURITY")]
 PAGES += sorted(DOCS.rglob("*.md")) + sorted((HOUSE / "benchmarks").rglob("*.md"))
+PAGES += [HOUSE / "examples/README.md"]
 EARLIER = os.environ.get("DOCS_OF", "").split()
 BLOCK = re.compile(
     r"(?:^<!-- (?P<role>skip|file): (?P<value>[^\n]*?) -->\n+)?"
@@ -292,6 +293,7 @@ def test_commands_on_the_pages_exist_and_every_one_is_shown():
     ("script", "function", "page"),
     [
         ("generate", "methods_page", "reference/methods.md"),
+        ("generate", "readme_page", "../README.md"),
         *(("references", f"{x}_page", f"reference/{x}.md") for x in REFERENCES),
         ("support", "support_page", "reference/support.md"),
         ("layers", "picture", "images/layers.svg"),
@@ -334,7 +336,7 @@ def test_the_messages_of_the_troubleshooting_page_exist():
     assert [words for words in quoted if words not in joined] == []
 
 
-def test_the_tutorial_has_the_script_of_the_readme():
+def test_the_tutorial_has_the_script_of_the_examples():
     script = next(block for block in blocks(DOCS / "tutorials/two_machines.md") if block.file)
     assert script.text == (HOUSE / "examples" / script.file).read_text()
 

@@ -36,6 +36,7 @@ def copy_pages() -> None:
         *HOUSE.glob("*.md"),
         *(HOUSE / "benchmarks").rglob("*.md"),
         *(HOUSE / "docs").rglob("*.md"),
+        HOUSE / "examples/README.md",
         HOUSE / "tests/cuda_standin/README.md",
     ]:
         linked = [(page.parent / "".join(x)).resolve() for x in _LINK.findall(page.read_text())]

@@ -13,6 +13,7 @@ from published._loss_search import Arrival, NotStoredError, Search
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 PLACE = re.compile(r"(?s)(?<=<!-- written by time_to_loss.py tables -->\n).*?(?=<!-- end -->)")
 LABELS = {"alone": "fastest host alone", "ddp": "DDP", "powersgd": "PowerSGD hook"}
+README_PLACES = [("SGD", column) for column in COLUMNS] + [("AdamW", "uneven")]
 
 
 def pages(search: Search) -> dict[Path, str]:
@@ -23,8 +24,11 @@ def pages(search: Search) -> dict[Path, str]:
         with contextlib.suppress(NotStoredError):
             simulated[cell] = search.simulated(cell)
             real[cell] = search.real(cell)
+    places = [(optimizer, column) for optimizer in OPTIMIZERS for column in COLUMNS]
+    excerpt = _overview(simulated, real, README_PLACES)
     tables = {
-        DOCS / "guides/methods.md": _overview(simulated, real),
+        DOCS.parent / "README.md": f"{_speed_ups(real)}\n\n{excerpt}",
+        DOCS / "guides/methods.md": _overview(simulated, real, places),
         DOCS / "results/time_to_loss.md": _details(search, simulated, real),
     }
     texts = {}
@@ -34,7 +38,23 @@ def pages(search: Search) -> dict[Path, str]:
     return texts
 
 
-def _overview(simulated: dict[Cell, Arrival], real: dict[Cell, Arrival]) -> str:
+def _speed_ups(real: dict[Cell, Arrival]) -> str:
+    """A sentence on the soonest method for equal hosts, and one for uneven hosts."""
+    sentences = []
+    for column in ("equal", "uneven"):
+        times = {cell.method: real[cell].seconds for cell in real if cell[:2] == ("SGD", column)}
+        if len(times) == len(METHODS):
+            best = min(times, key=times.__getitem__)
+            sentences.append(
+                f"On {column} hosts, {_label(best)} is {times['ddp'] / times[best]:.1f}× as fast "
+                f"as DDP, and {times['alone'] / times[best]:.1f}× as fast as one host."
+            )
+    return "\n".join(sentences)
+
+
+def _overview(
+    simulated: dict[Cell, Arrival], real: dict[Cell, Arrival], places: list[tuple[str, str]]
+) -> str:
     arrivals = simulated | real
 
     def text(cell: Cell) -> str:
@@ -46,7 +66,6 @@ def _overview(simulated: dict[Cell, Arrival], real: dict[Cell, Arrival]) -> str:
             figure = f"**{figure}**"
         return figure if cell in real else f"{figure}†"
 
-    places = [(optimizer, column) for optimizer in OPTIMIZERS for column in COLUMNS]
     rows = [
         {"seconds": _label(method)} | {", ".join(x): text(Cell(*x, method)) for x in places}
         for method in METHODS

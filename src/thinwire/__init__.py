@@ -1,9 +1,9 @@
-"""Speed up PyTorch training with a second GPU or PC, without changing the script.
+"""Train PyTorch models sooner on slow networks and uneven machines, without changing the script.
 
 That takes no import, only a command:
-    thinwire share train.py            and its `join` line on the other PC
-    thinwire share --devices all train.py
-The library has published methods for slow networks and uneven machines.
+    thinwire share train.py                       a script for one GPU
+    thinwire run --hosts 2 --method ashl ddp.py   a script for several ranks
+The library also offers the published methods to your own code.
 Decide (each result has .verdict, .to_frame() and .plot()):
     tw.plan(model="resnet50", nodes=4, link="1gbit")   predict the speed
     tw.compare()                       train with several methods, pick one

@@ -11,12 +11,14 @@ from typer.utils import get_params_from_function
 
 from thinwire._base.system.kind import refuse_windows
 
-ADVICE = """Speed up PyTorch training with a second GPU or PC, without changing the script.
+ADVICE = """\
+Train PyTorch models sooner on slow networks and uneven machines, without changing the script.
 
-* A script for one GPU: `thinwire share --devices all train.py` for more GPUs; \
-`thinwire share train.py` and `thinwire join` for more PCs
+* A script for one GPU, to keep its training: `thinwire share --devices all train.py` \
+for more GPUs; `thinwire share train.py` and `thinwire join` for more PCs
 
-* A script for several ranks, a named method, or a very slow link: `thinwire run --hosts 2 train.py`
+* A script for several ranks, to train by ASHL, gTop-k, LAGS, OD-SGD, SAPS or another method: \
+`thinwire run --hosts 2 --method ashl ddp.py`
 
 * A language model that fits on no machine: `thinwire run --hosts 2 --split train.py`
 
@@ -41,7 +43,7 @@ _WITH_ANY_TORCH = {"share", "join", "demo", "pairs", "report", "doctor"}
 """The verbs that work with the oldest torch that the package admits. `join` asks by its run."""
 
 _PANELS = {
-    "Train": ("share", "join", "demo", "run", "serve", "pairs", "report"),
+    "Train": ("share", "run", "join", "demo", "serve", "pairs", "report"),
     "Published systems: run them, and test their claims": (
         "reproduce",
         "methods",

@@ -54,6 +54,7 @@ def _app_with_share() -> typer.Typer:
         context_settings={"help_option_names": ["-h", "--help"]},
         help=ADVICE,
         epilog="To look around, run `thinwire demo`: it needs no network, no GPU and no data. "
+        "No real GPU has run thinwire, so check yours with `thinwire doctor --share`. "
         "Paths that begin with docs/, examples/ or benchmarks/ are in thinwire's repository, which "
         "pip doesn't install.",
     )

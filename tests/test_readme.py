@@ -1,0 +1,109 @@
+"""The commands of the README and of the tutorial on uneven machines, on shortened trainings.
+
+tests/test_docs.py and tests/benchmarks/test_time_to_loss.py hold the README's tables to the stored
+runs.
+"""
+
+import json
+import re
+import shlex
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from pcs import Pc
+
+from thinwire.report import read_record
+
+HOUSE = Path(__file__).parents[1]
+EXAMPLES = HOUSE / "examples"
+README = (HOUSE / "README.md").read_text("utf-8")
+TUTORIAL = (HOUSE / "docs/tutorials/uneven_machines.md").read_text("utf-8")
+LOOPBACK = ("--listen", "127.0.0.1:0")
+
+
+def options(page: str, verb: str) -> list[list[str]]:
+    """The words after `thinwire VERB`, for each such line in the page's shell blocks."""
+    blocks = "".join(re.findall(r"(?s)```sh\n(.*?)```", page))
+    lines = re.findall(rf"(?m)^thinwire {verb} (.*)", blocks)
+    return [shlex.split(line, comments=True) for line in lines]
+
+
+@pytest.fixture
+def first(tmp_path: Path) -> Iterator[Pc]:
+    pc = Pc(tmp_path, "first", torch=True)
+    shutil.copytree(EXAMPLES, pc.folder / "examples")
+    shutil.copy(EXAMPLES / "plain_ddp.py", pc.folder)
+    yield pc
+    pc.stop()
+
+
+def test_every_published_system_has_a_command_that_test_papers_runs():
+    papers = (HOUSE / "docs/papers.md").read_text("utf-8").partition("\n## Survey")[0]
+    entries = dict(entry.split("\n", 1) for entry in papers.split("\n## ")[1:])
+    commands = dict(re.findall(r"(?m)^\| \[(.*?)\]\(docs/papers.md.* `(.*)` \|$", README))
+    assert list(commands) == list(entries)
+    for name, command in commands.items():
+        assert f"\n{command}\n" in entries[name]
+
+
+def test_the_index_has_every_example_and_begins_with_those_without_thinwire():
+    index = (EXAMPLES / "README.md").read_text("utf-8")
+    rows = dict(re.findall(r"(?m)^\| \[`(.*?)`\](.*)", index))
+    scripts = [path.name for path in EXAMPLES.glob("*.py")]
+    assert sorted(rows) == sorted(scripts + [path.name for path in EXAMPLES.glob("*.ipynb")])
+    assert [name for name in scripts if f" examples/{name}" not in rows[name]] == []
+    for name in list(rows)[:3]:
+        assert "thinwire" not in (EXAMPLES / name).read_text("utf-8")
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+def test_the_plain_loop_is_shared(first: Pc):
+    between_pcs, inside_one = options(README, "share")
+    assert between_pcs == inside_one[-1:]
+    first.share("--parts", "1:1", "--out", "out", *inside_one, "--steps=4")
+    first.ends_with(0, "step 4: loss")
+    assert json.loads((first.folder / "out/share.json").read_bytes())["parts"]["cpu:1"] > 0
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+def test_the_ddp_script_trains_on_two_hosts(first: Pc, tmp_path: Path):
+    (words,) = options(README, "run")
+    assert [word.removeprefix("examples/") for word in words] == options(TUTORIAL, "run")[-1]
+    second = Pc(tmp_path, "second", torch=True)
+    first.start("run", *LOOPBACK, *words, "--batches=60")
+    try:
+        second.join(first.wait_for(r"thinwire join (tw1\w+)")[1]).ends_with(0)
+    finally:
+        second.stop()
+    first.ends_with(0, "2 hosts trained")
+    assert float(first.wait_for(r"held-out loss: (\S+)")[1]) < 3.5  # it begins at 4.9
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+def test_the_tutorial_s_reports_show_that_ashl_gives_the_fast_rank_more_steps(first: Pc):
+    ddp, ashl, _ = options(TUTORIAL, "run")
+    # Rank 1 is so much slower that no load on the machine evens the ranks out.
+    runs = [[*ddp, "--batches=12"], [*ashl, "--batches=60", "--sleep", "0", "0.4"]]
+    for words, shown in zip(runs, re.findall(r"(?s)```text\n(.*?)```", TUTORIAL), strict=True):
+        first.start("run", *words).ends_with(0)
+        for line in shown.splitlines():
+            first.wait_for(".*".join(map(re.escape, line.split("..."))))
+    assert read_record(first.folder / "ddp").runs[0].end.own_steps == [6, 6]
+    end = read_record(first.folder / "ashl").runs[0].end
+    fast, slow = end.own_steps
+    assert (end.steps, fast + slow) == (30, 60)
+    assert fast > slow
+    first.start("report", *options(TUTORIAL, "report")[0]).ends_with(0, "by worker")
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+def test_the_tutorial_s_simulation_ends_sooner_by_ashl_and_auto_than_by_ddp(first: Pc):
+    first.start("compare", *options(TUTORIAL, "compare")[0], "--", "--batches=64").ends_with(0)
+    times = {run.start.label: run.end.time for run in read_record(first.folder / "simulated").runs}
+    assert max(times["ashl"], times["auto"]) < times["ddp"]
