@@ -48,6 +48,12 @@ def test_every_published_system_has_a_command_that_test_papers_runs():
         assert f"\n{command}\n" in entries[name]
 
 
+def test_the_accuracy_on_skin_is_that_of_the_results():
+    accuracy = re.search(r"([\d.]+) % balanced accuracy", README)[1]
+    results = (HOUSE / "docs/results/images.md").read_text("utf-8")
+    assert f"| default, with hidden layers | {accuracy} (" in results
+
+
 def test_the_index_has_every_example_and_begins_with_those_without_thinwire():
     index = (EXAMPLES / "README.md").read_text("utf-8")
     rows = dict(re.findall(r"(?m)^\| \[`(.*?)`\](.*)", index))

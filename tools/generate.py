@@ -218,7 +218,7 @@ def _leaf(leaf: dict[str, Any]) -> str:
 def readme_page() -> str:
     """README.md with the stored runs of `share`. time_to_loss.py writes its other table."""
     tables = runpy.run_path(str(SHARE_TABLES))
-    before, after = README_BLOCK.split(README.read_text("utf-8"))
+    before, after = README_BLOCK.split(README.read_text("utf-8"), maxsplit=1)
     return f"{before}\n{tables['readme_table']()}\n\n{tables['readme_short_scripts']()}\n\n{after}"
 
 
