@@ -73,7 +73,7 @@ def test_the_table_tells_of_cells_that_never_arrive_and_of_simulated_ones(floor,
             raise searching.NotStoredError
         return by_formula(1, floor)(trial)
 
-    guide, results = benchmark.pages(searching.Search(by_formula(2), run_real)).values()
+    _, guide, results = benchmark.pages(searching.Search(by_formula(2), run_real)).values()
     assert f"| `ashl` | 2897† | {shown} | 2897† |" in guide
     assert f"| {shown} | 2896.9 |" in results
 
