@@ -13,7 +13,8 @@ from thinwire.vision.readers.columns import PATH, Kind
 from thinwire.vision.readers.folder import Folder
 
 _EXAMPLE = quote(rf"{PATH}-(\d+)-")
-HOW_TO_MATCH = f"If the paths name the patients, as scan-1042-3.png does, give --group {_EXAMPLE}"
+# Without a suffix, or the check of a run's files for names would take it for the data's own 3.png.
+HOW_TO_MATCH = f"If the paths name the patients, as scan-1042-3 does, give --group {_EXAMPLE}"
 
 
 class PatternError(InputError):
