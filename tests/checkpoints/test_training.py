@@ -103,11 +103,11 @@ class Training:
         return torch.cat([p.detach().reshape(-1) for p in self.model.parameters()]).tolist()
 
 
-def equal_to_the_whole(rank: int, size: int, folder: Path) -> list[str]:
+def equal_to_the_whole(rank: int, size: int, folder: Path, methods: list[Any]) -> list[str]:
     """The methods whose resumed run ends with other bits."""
     torch.set_num_threads(1)
     wrong = []
-    for place, (method, settings) in enumerate(METHODS):
+    for place, (method, settings) in enumerate(methods):
         expected = Training(method, settings).train(folder / "unused")
         Training(method, settings).train(folder / str(place), STOP)
         resumed = Training(method, settings, seed=7)
@@ -121,14 +121,15 @@ def equal_to_the_whole(rank: int, size: int, folder: Path) -> list[str]:
 @pytest.mark.slow
 @pytest.mark.support(AREA, "a training alone, gone on with by tw.load: bit for bit", "works")
 def test_alone_a_resumed_training_equals_the_whole_one(tmp_path: Path):
-    assert equal_to_the_whole(0, 1, tmp_path) == []
+    methods = grids.paired_with(1, (1, 3), METHODS)  # three ranks remember more, and take them all
+    assert equal_to_the_whole(0, 1, tmp_path, methods) == []
 
 
 @pytest.mark.distributed
 @pytest.mark.slow
 @pytest.mark.support(AREA, "any synchronous method on as many ranks: bit for bit", "works")
 def test_on_three_ranks_a_resumed_training_equals_the_whole_one(tmp_path: Path):
-    assert run_processes(equal_to_the_whole, 3, tmp_path, env=ONE_THREAD) == [[]] * 3
+    assert run_processes(equal_to_the_whole, 3, tmp_path, METHODS, env=ONE_THREAD) == [[]] * 3
 
 
 # Another number of ranks.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import grids
 import pytest
 import torch
 
@@ -68,13 +69,13 @@ def virtual(method: Method, size: int) -> list[str]:
     return World(Cluster(name="test", nodes=tuple(nodes), default_latency=1e-4)).run(worker)
 
 
-def own_loops(rank: int, size: int) -> list[str]:
+def own_loops(rank: int, size: int, cases: list[Any]) -> list[str]:
     """The same training in ordinary loops, one a method."""
     torch.set_num_threads(1)
     task = load_task("digits")
     x, y = task.train_data()
     found = []
-    for name, settings in CASES:
+    for name, settings in cases:
         stream = SampleStream(task.num_train, 0)
         torch.manual_seed(seed_for(0, "model") if rank == 0 else rank)
         model = task.model()
@@ -95,11 +96,12 @@ def own_loops(rank: int, size: int) -> list[str]:
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [2, 3])
 def test_a_loop_of_ones_own_ends_bitwise_as_the_program_form_does(size: int):
-    real = run_processes(own_loops, size, env={"OMP_NUM_THREADS": "1"})
+    cases = grids.paired_with(size, (2, 3), CASES)
+    real = run_processes(own_loops, size, cases, env={"OMP_NUM_THREADS": "1"})
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
     try:
-        for case, (name, settings) in enumerate(CASES):
+        for case, (name, settings) in enumerate(cases):
             expected = virtual(build_method(name, settings), size)
             assert [found[case] for found in real] == expected, (name, settings)
     finally:

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
+import grids
 import pytest
 import torch
 
@@ -187,9 +188,10 @@ def cases() -> list[tuple[str, dict[str, object]]]:
 
 @pytest.mark.parametrize("size", [2, 3])
 def test_every_synchronous_method_ends_as_under_torchrun_to_the_bit(size: int, tmp_path: Path):
-    file = script(tmp_path, f"CASES = {cases()!r}\n{EVERY_METHOD}")
+    own = grids.paired_with(size, (2, 3), cases())
+    file = script(tmp_path, f"CASES = {own!r}\n{EVERY_METHOD}")
     real = results(tmp_path / "real", size, *TORCHRUN, str(size), file)
-    assert real[0].count("\n") == len(cases())
+    assert real[0].count("\n") == len(own)
     words = [*THINWIRE, "run", "-c", "office", "--workers", str(size), file]
     assert results(tmp_path / "virtual", size, *words) == real
 

@@ -86,6 +86,14 @@ def test_a_method_that_waits_for_nothing_is_reported_not_hung():
 
 
 LEARNING = grids.covering(list(METHODS), lambda name: [METHODS[name].traits.kind])
+ON_PROCESSES = "real processes"
+COSTLY = (
+    "runs on 1 to 5 workers, equal and uneven",
+    "replicas end equal, where the method says so",
+    ON_PROCESSES,
+)
+"""methods/test_methods.py and run/test_parity.py ask much the same, so these are a sparse grid."""
+METHODS_OF = {check: grids.paired_with(check, COSTLY, list(METHODS)) for check in COSTLY}
 
 
 @pytest.mark.slow
@@ -95,8 +103,11 @@ def test_every_method_of_the_table_keeps_every_promise(name, monkeypatch):
     # This check takes longer than all others, and test_every_method_learns has each method too.
     if name not in LEARNING:
         monkeypatch.delitem(CHECKS, "learns two toy tasks")
+    for check, names in METHODS_OF.items():
+        if check != ON_PROCESSES and name not in names:
+            monkeypatch.delitem(CHECKS, check)
     settings = {"density": 0.1} if name in ("topk", "gtopk", "oktopk") else {}
-    findings = list(check_method(name, settings, real=True))
+    findings = list(check_method(name, settings, real=name in METHODS_OF[ON_PROCESSES]))
     assert [f for f in findings if not f.kept] == []
     assert len(findings) >= len(CHECKS)
 

@@ -37,6 +37,7 @@ __all__ = ["CHECKS", "Finding", "check_method"]
 
 SIZES = (1, 2, 3, 4, 5)
 STEPS = 8
+_MOONS = Moons()  # one for all runs, so that it makes its data and counts its operations once
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -109,7 +110,7 @@ def _run(
     on_gradient: Callable[[Worker], None] = lambda worker: None,
 ) -> _Trial:
     """Train on a virtual cluster. `on_gradient` is called before a worker computes a gradient."""
-    task = task or Moons()
+    task = task or _MOONS
     plan = _plan(method, size, steps, lr, uneven)
     stream = SampleStream(task.num_train, plan.seed)
     losses: list[float] = []
