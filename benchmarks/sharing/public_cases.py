@@ -313,7 +313,7 @@ def keras(project: Project) -> Case:
 def long_smollm(project: Project) -> Case:
     return smollm(project, num_texts=1800, characters=600) | {
         "longer": "--max_seq_length 128 --max_steps {length}",
-        "length": 300,
+        "length": 210,
         "ddp": "--gradient_accumulation_steps 2",
         "loss": f"'loss': '?{PRINTED_LOSS}",
     }
@@ -324,7 +324,7 @@ def long_peft_images(project: Project) -> Case:
     case = peft_images(project, num_images=5000, batch=128)
     project.edit_notebook(case["command"], {"num_train_epochs=5": "num_train_epochs={length}"})
     return case | {
-        "length": 18,
+        "length": 24,
         "length_in": case["command"],
         "last_loss": f"'eval_loss': '?{PRINTED_LOSS}",
         "env": {"PROBE_SEED": "1"},  # or each way would hold out other images
@@ -334,7 +334,7 @@ def long_peft_images(project: Project) -> Case:
 def long_dreambooth(project: Project) -> Case:
     return dreambooth(project) | {
         "longer": "--seed 1 --max_train_steps {length}",
-        "length": 750,
+        "length": 680,
         "ddp": "--train_batch_size 2",
         "loss": f"loss={PRINTED_LOSS}",
     }
