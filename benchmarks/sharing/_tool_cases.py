@@ -77,7 +77,7 @@ def ultralytics(project: Path, tools: Path) -> Case:
     return {
         "command": "yolo detect train model=yolo11n.yaml data=data.yaml imgsz=128 epochs=5",
         "timed": "yolo detect train model=yolo11n.yaml data=more.yaml imgsz=128 epochs={length}",
-        "length": 26,
+        "length": 29,
         "is_long": True,
         "last_loss": r"\d+/\d+ +0G +([\d.]+)",  # the epoch's mean box loss
         "share": EXACT,
@@ -185,7 +185,7 @@ def kohya(project: Path, tools: Path) -> Case:
     case = kohya_text_encoder(project, tools)
     return case | {
         "command": f"{case['command']} --network_train_unet_only",
-        "length": 280,
+        "length": 320,
         "is_long": True,
         "limit_length": 14,
         "last_loss": r"avr_loss=([\d.]+)",  # the mean over an epoch's steps

@@ -324,7 +324,7 @@ def long_peft_images(project: Project) -> Case:
     case = peft_images(project, num_images=5000, batch=128)
     project.edit_notebook(case["command"], {"num_train_epochs=5": "num_train_epochs={length}"})
     return case | {
-        "length": 24,
+        "length": 27,
         "length_in": case["command"],
         "last_loss": f"'eval_loss': '?{PRINTED_LOSS}",
         "env": {"PROBE_SEED": "1"},  # or each way would hold out other images
