@@ -313,7 +313,7 @@ def keras(project: Project) -> Case:
 def long_smollm(project: Project) -> Case:
     return smollm(project, num_texts=1800, characters=600) | {
         "longer": "--max_seq_length 128 --max_steps {length}",
-        "length": 210,
+        "length": 180,
         "ddp": "--gradient_accumulation_steps 2",
         "loss": f"'loss': '?{PRINTED_LOSS}",
     }
