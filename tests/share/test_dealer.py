@@ -152,7 +152,7 @@ def run_clock(passes):
         if is_alone:
             scheduler.note_alone("step", 8, alone, was_alone)
         else:
-            scheduler.note_shared("step", 8, divided)
+            scheduler.note_shared("step", 8, divided, pace=alone)
         total += alone if is_alone else divided
         was_alone = is_alone
     return clock, scheduler, total
@@ -168,11 +168,11 @@ def test_dividing_stops_where_it_is_slower_and_the_time_alone_is_known(divided, 
 
 
 @pytest.mark.parametrize("later", [0.5, 1.3, 3.0])
-def test_a_machine_whose_speed_changes_goes_on_dividing_and_knows_a_range_of_its_time(later):
+def test_a_machine_whose_speed_changes_goes_on_dividing_and_knows_its_time(later):
     alone = [1.0] * 20 + [later] * 160
     clock, scheduler, total = run_clock((x, 0.6 * x) for x in alone)
-    assert total + clock.saving.low <= sum(alone) <= total + clock.saving.high
-    assert total + clock.saved == pytest.approx(sum(alone), rel=0.2)
+    for saved in (clock.saving.low, clock.saved, clock.saving.high):
+        assert total + saved == pytest.approx(sum(alone))
     assert total < 0.64 * sum(alone)
     assert not scheduler.is_slower
 

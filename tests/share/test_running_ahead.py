@@ -100,7 +100,9 @@ def test_a_doubt_waits_for_the_gpus_times_of_the_steps_alone():
     assert scheduler.is_in_doubt
     for _ in range(4):
         scheduler.end_step()
-    for age in (3, 2, 1):
-        scheduler.note_alone(0, 1, 2.5, True, age)
+    for _ in range(3):
+        scheduler.note_alone(0, 1, 2.5, True)
+    for _ in range(3):
+        scheduler.note_shared(0, 1, 1.5)
     assert not scheduler.is_in_doubt
     assert not scheduler.is_slower

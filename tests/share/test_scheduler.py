@@ -145,7 +145,9 @@ def test_the_rest_of_short_steps_also_makes_up_for_the_watching(scheduler, secon
     assert scheduler.rest_of(agenda).until == length
 
 
-def test_failures_of_any_workload_lengthen_the_rests_until_sharing_has_paid(scheduler):
+def test_failures_of_any_workload_lengthen_the_rests_until_sharing_has_paid(joiners):
+    scheduler = Scheduler(clock := Clock(), is_fixed=False, joiners=joiners)
+
     def length_of_a_rest():
         agenda = Agenda()
         scheduler.note_plan(agenda, 1.0, saves_time=False, steps_lost=1)
@@ -156,6 +158,8 @@ def test_failures_of_any_workload_lengthen_the_rests_until_sharing_has_paid(sche
     assert [length_of_a_rest() for _ in range(5)] == [4000, 8000, 16_000, 32_000, 32_000]
     for _ in range(30):
         scheduler.note_shared("kind", 1.0, 0.001)
+    assert length_of_a_rest() == 1  # the run is ahead
+    clock.overhead = 1.0
     assert length_of_a_rest() == 4000
 
 
@@ -167,6 +171,8 @@ def test_a_doubt_that_is_settled_late_goes_by_the_latest_steps(scheduler, later,
         scheduler.end_step()
         scheduler.note_shared("kind", 1.0, seconds)
     scheduler.note_alone("kind", 1.0, 1.0, is_steady=False)
+    for _ in range(3):
+        scheduler.note_shared("kind", 1.0, 1.2)
     assert scheduler.is_slower == is_slower
 
 

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import functools
-import importlib
 from types import ModuleType
+
+from thinwire._base.compiling import load_kernels
 
 
 @functools.cache
 def kernels() -> ModuleType | None:
     """The compiled loops, or None where numba doesn't work. Loading them takes a second."""
-    try:
-        return importlib.import_module("thinwire.share._numba")
-    except (ImportError, RuntimeError):
-        return None
+    return load_kernels("thinwire.share._numba")

@@ -261,7 +261,8 @@ class CallByRows:
         with counting:
             output = self.model(*self.inputs[0], **self.inputs[1])
         if generators:
-            splitter.draws.note(generators, self.inputs)
+            with splitter.workload.pool.clock.checking():  # the first count loads numba
+                splitter.draws.note(generators, self.inputs)
         if self.is_checked:
             outputs = splitter.outputs
             outputs.note(output, cost_of(self.inputs))

@@ -239,6 +239,7 @@ class ByRows:
             end=self._pool.timeline.moment(record.device),
             is_divided=tally.is_sent,
             is_checked=is_checked,
+            pace=workload.present_pace,
             on_divided=workload.paces.append,
         )
         if not tally.is_sent:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Generic, Protocol, TypeVar
@@ -137,10 +138,12 @@ def undone(state: State) -> Iterator[None]:
     """Around an extra pass with real noise, whose gradients, effects and draws are undone."""
     generators = Generators(state.device)
     torch.clear_autocast_cache()
+    # A new shape would be compiled anew. But a stance imports the compiler, which takes seconds.
+    may_compile = "torch._dynamo" in sys.modules
     with (
         gradients_aside(state.params),
         without_hooks(state.params),
-        torch.compiler.set_stance("force_eager"),  # a new shape would be compiled anew
+        torch.compiler.set_stance("force_eager") if may_compile else contextlib.nullcontext(),
     ):
         try:
             yield

@@ -1,5 +1,8 @@
 """What dividing saves, judged by undivided passes.
 
+A machine's speed drifts, so an undivided pass stands only for its own moment. But the first host
+also times its part of each divided pass. That *pace* carries a timing over to other moments.
+
 Its seconds are those from step to step, see `timeline.py`.
 """
 
@@ -9,8 +12,8 @@ import contextlib
 import math
 import statistics
 from collections import defaultdict, deque
-from collections.abc import Hashable, Iterator
-from dataclasses import dataclass
+from collections.abc import Hashable, Iterable, Iterator
+from dataclasses import dataclass, field
 
 from thinwire.share import _time
 
@@ -21,7 +24,10 @@ _NEAREST = 5
 """Passes of which a median is taken."""
 
 _SURROUNDING = 3
-"""Undivided passes by which the divided ones between the last two of them are reckoned."""
+"""The passes on either side of a stretch's start or end that belong to that moment."""
+
+_STRETCHES = 12
+"""Stretches whose timings are pooled, since the speed may have changed just beside any one."""
 
 
 @dataclass(frozen=True)
@@ -52,6 +58,54 @@ class Saving:
         return Saving(self.seconds + other.seconds, self.low + other.low, self.high + other.high)
 
 
+@dataclass
+class _Stretch:
+    """Divided passes of one kind in a row.
+
+    Attributes:
+        before: The undivided passes just before it, as `after` has those that have followed.
+        first_pace: The `pace` of its first few passes. None while it has fewer.
+        paced_work: The sum of each pass's work times its pace.
+    """
+
+    before: list[Timing]
+    after: list[Timing] = field(default_factory=list)
+    count: int = 0
+    total: Timing = Timing()
+    first_pace: float | None = None
+    paces: deque[float] = field(default_factory=lambda: deque(maxlen=_SURROUNDING))
+    paced_work: float = 0.0
+
+    @property
+    def pace(self) -> float:
+        """The first host's in the last few passes. One of them may have compiled a new shape."""
+        return statistics.median(self.paces)
+
+    def add(self, timing: Timing, pace: float) -> None:
+        """Note a further pass."""
+        self.count += 1
+        self.total += timing
+        self.paces.append(pace)
+        self.paced_work += timing.work * self.pace
+        if self.count == _SURROUNDING:
+            self.first_pace = self.pace
+            self.paced_work = self.total.work * self.pace
+
+    def factors(self) -> Iterator[float]:
+        """At its start and its end, an undivided pass's time over what the pace would suggest."""
+        for samples, pace in ((self.before, self.first_pace), (self.after, self.pace)):
+            if samples and pace:
+                yield statistics.median_low(x.seconds / x.work for x in samples) / pace
+
+    def saving(self, seconds_alone: Iterable[float]) -> Saving:
+        """By the median and the quartiles of some estimates for all its passes."""
+        estimates = sorted(seconds_alone)
+        middle = statistics.median_low(estimates)
+        quarter = len(estimates) // 4
+        bounds = estimates[quarter], min(2 * middle, estimates[-1 - quarter])
+        return Saving(*(alone - self.total.seconds for alone in (middle, *bounds)))
+
+
 class Clock:
     """Counts the run's passes, and compares divided ones with undivided ones of the same kind.
 
@@ -70,17 +124,21 @@ class Clock:
         self.num_kinds = 1
         self._saved = Saving()
         self._alone: dict[Hashable, deque[Timing]] = defaultdict(lambda: deque(maxlen=32))
-        self._open: dict[Hashable, tuple[int, Timing]] = {}
+        self._long: dict[Hashable, deque[_Stretch]] = defaultdict(deque)
+        self._open: dict[Hashable, _Stretch] = {}
         self._recent: deque[Hashable] = deque(maxlen=16)
 
     @property
     def saving(self) -> Saving | None:
         """What dividing has saved so far, less the time of checks. None before any comparison."""
-        known = [kind for kind in self._open if len(self._alone[kind]) >= SAMPLES]
-        if self._open and not (known or self._saved.seconds):
+        known = [kind for kind in self._open if not self.missing_samples(kind)]
+        savings = [self._reckon_short(kind) for kind in known]
+        for kind in self._long:
+            savings += [] if self.missing_samples(kind) else self._reckon_long(kind)
+        if self._open and not (savings or self._saved.seconds):
             return None
         lost = Saving(-self.overhead, -self.overhead, -self.overhead)
-        return sum(map(self._reckon, known), self._saved + lost)
+        return sum(savings, self._saved + lost)
 
     @property
     def saved(self) -> float | None:
@@ -100,15 +158,23 @@ class Clock:
         """Note a pass that this machine has computed alone."""
         self._note_kind(kind)
         self._alone[kind].append(Timing(work, seconds))
-        if kind in self._open and len(self._alone[kind]) >= SAMPLES:
-            self._saved += self._reckon(kind)
-            del self._open[kind]
+        if stretch := self._open.get(kind):
+            stretch.after.append(Timing(work, seconds))
+            if len(stretch.after) == _SURROUNDING:
+                self._close(kind)
 
-    def divided(self, kind: Hashable, work: float, seconds: float) -> None:
+    def divided(self, kind: Hashable, work: float, seconds: float, pace: float = 1.0) -> None:
         """Note a pass in which joiners had a part."""
         self._note_kind(kind)
-        count, total = self._open.get(kind, (0, Timing()))
-        self._open[kind] = count + 1, total + Timing(work, seconds)
+        if kind not in self._open:
+            self._open[kind] = _Stretch(list(self._alone[kind])[-_SURROUNDING:])
+        elif (between := self._open[kind].after) and not self.missing_samples(kind):
+            self._close(kind)
+            self._open[kind] = _Stretch(between)
+        stretch = self._open[kind]
+        stretch.add(Timing(work, seconds), pace)
+        if stretch.count == _SURROUNDING:
+            self._long[kind].append(stretch)
 
     def missing_samples(self, kind: Hashable) -> int:
         """The undivided passes that must still be timed before `estimate` can be trusted."""
@@ -116,7 +182,7 @@ class Clock:
 
     def num_uncompared(self, kind: Hashable) -> int:
         """The number of divided passes whose saving has yet to be reckoned."""
-        return self._open[kind][0] if kind in self._open else 0
+        return self._open[kind].count if kind in self._open else 0
 
     def estimate(self, kind: Hashable, work: float) -> float:
         """The seconds of an undivided pass."""
@@ -136,14 +202,25 @@ class Clock:
             self._recent.remove(kind)
         self._recent.append(kind)
 
-    def _reckon(self, kind: Hashable) -> Saving:
-        """What the divided passes since the last reckoning have saved."""
-        count, total = self._open[kind]
-        estimates = self._estimates(kind, total.work / count)
-        middle = statistics.median_low(estimates[:_SURROUNDING])
-        low = min(middle, *estimates[:2])
-        high = min(2 * middle, max(middle, *estimates[:2]))
-        return Saving(*(count * alone - total.seconds for alone in (middle, low, high)))
+    def _close(self, kind: Hashable) -> None:
+        self._saved += self._reckon_short(kind)
+        del self._open[kind]
+        if len(self._long[kind]) == _STRETCHES:
+            self._saved += self._reckon_long(kind)[0]
+            self._long[kind].popleft()
+
+    def _reckon_short(self, kind: Hashable) -> Saving:
+        """An open stretch without a pace of its own is of one moment with its neighbours."""
+        stretch = self._open[kind]
+        if stretch.first_pace is not None:
+            return Saving()
+        estimates = self._estimates(kind, stretch.total.work / stretch.count)
+        return stretch.saving(stretch.count * seconds for seconds in estimates)
+
+    def _reckon_long(self, kind: Hashable) -> list[Saving]:
+        stretches = self._long[kind]
+        factors = [factor for stretch in stretches for factor in stretch.factors()]
+        return [x.saving(factor * x.paced_work for factor in factors) for x in stretches]
 
     def _estimates(self, kind: Hashable, work: float) -> list[float]:
         """The seconds of an undivided pass by those of a similar size, the latest first."""

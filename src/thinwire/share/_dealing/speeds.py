@@ -43,6 +43,11 @@ class Speeds:
         return statistics.median_low(self._paces or [0.0])
 
     @property
+    def last_pace(self) -> float:
+        """As `pace`, by its last part alone."""
+        return self._paces[-1] if self._paces else 0.0
+
+    @property
     def cost(self) -> float:
         """The seconds that dividing a pass costs the first host while no host computes."""
         # A stage's first time may have loaded a library.

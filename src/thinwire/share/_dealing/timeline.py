@@ -31,6 +31,7 @@ class EndedPass:
         kind: Equal for passes that can be compared. None if this one is not to be.
         is_checked: Whether a check has recorded it, which waits for a card.
         count: The backward passes that it stands for. Those of whole calls overlap.
+        pace: The first host's seconds for each unit of its own part's work.
         on_timed: Gets the pass's own seconds, once they are known.
         on_divided: Gets a divided pass's seconds from step to step, for each unit of work.
     """
@@ -42,6 +43,7 @@ class EndedPass:
     is_divided: bool
     is_checked: bool
     count: int = 1
+    pace: float = 1.0
     on_timed: Callable[[float], None] = lambda _: None
     on_divided: Callable[[float], None] = lambda _: None
 
@@ -51,6 +53,7 @@ def joined(passes: Sequence[EndedPass]) -> EndedPass | None:
     if len(passes) < 2:
         return next(iter(passes), None)
     kinds = frozenset(part.kind for part in passes)
+    work = sum(part.work for part in passes)
 
     def on_timed(seconds: float) -> None:
         for part in passes:
@@ -58,7 +61,8 @@ def joined(passes: Sequence[EndedPass]) -> EndedPass | None:
 
     return EndedPass(
         kind=kinds if len(kinds) > 1 else passes[0].kind,
-        work=sum(part.work for part in passes),
+        work=work,
+        pace=sum(part.pace * part.work for part in passes) / work,
         start=min((part.start for part in passes), key=lambda moment: moment.time),
         end=passes[-1].end,
         is_divided=any(part.is_divided for part in passes),
@@ -71,12 +75,10 @@ def joined(passes: Sequence[EndedPass]) -> EndedPass | None:
 class Listener(Protocol):
     """Gets each pass's seconds from step to step. That is the scheduler."""
 
-    def note_alone(
-        self, kind: Hashable, work: float, seconds: float, is_steady: bool, age: int
-    ) -> None:
-        """Note an undivided pass, after which `age` further ones have ended."""
+    def note_alone(self, kind: Hashable, work: float, seconds: float, is_steady: bool) -> None:
+        """Note an undivided pass."""
 
-    def note_shared(self, kind: Hashable, work: float, seconds: float) -> None:
+    def note_shared(self, kind: Hashable, work: float, seconds: float, pace: float) -> None:
         """Note a divided pass."""
 
 
@@ -125,10 +127,9 @@ class Timeline:
         seconds = max(map(operator.add, own, _usual_gap(gaps)))
         if ended.is_divided:
             ended.on_divided(seconds / ended.work)
-            self._listener.note_shared(ended.kind, ended.work, seconds)
+            self._listener.note_shared(ended.kind, ended.work, seconds, ended.pace)
         else:
-            age = self._clock.passes - number
-            self._listener.note_alone(ended.kind, ended.work, seconds, is_steady, age)
+            self._listener.note_alone(ended.kind, ended.work, seconds, is_steady)
 
 
 def _usual_gap(gaps: Sequence[tuple[float, float]]) -> tuple[float, float]:

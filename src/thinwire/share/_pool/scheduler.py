@@ -48,7 +48,7 @@ _STEADY = 1.15
 """The factor by which shared steps may drift, before the first host is timed again."""
 
 _JUDGED = 6
-"""The number of shared steps that are compared with the first host's own."""
+"""The most shared steps that are compared with the first host's own. Half as many will do."""
 
 _LOSING_STRETCHES = 3
 """If the run loses time from one evaluation to the next so often in a row, a workload rests."""
@@ -81,6 +81,10 @@ _WARM_UP = 4
 
 _LOOK_EVERY = 128
 """In so many steps of a rest, `_WARM_UP` are watched, since a new workload may have begun."""
+
+
+_Step = tuple[Hashable, float, float]
+"""A shared step's kind, work and seconds."""
 
 
 class StepState(Enum):
@@ -212,7 +216,7 @@ class Scheduler:
         counts: The number of steps in each state so far.
         num_outdated: The rests that have ended early, because steps have become longer.
         is_slower: Whether shared steps have ever been slower than the first host's own.
-        is_in_doubt: Whether the last ones seemed so, and the first host is being timed again.
+        is_in_doubt: Whether the last ones seemed so, and both are being timed again.
     """
 
     def __init__(self, clock: Clock, is_fixed: bool, joiners: Mapping[str, Peer]):
@@ -226,7 +230,8 @@ class Scheduler:
         self._rest = _NO_REST
         self._state: StepState | None = None
         self._sleeps_in: StepState | None = None
-        self._judged: deque[tuple[Hashable, float, float]] = deque(maxlen=_JUDGED)
+        self._judged: deque[_Step] = deque(maxlen=_JUDGED)
+        self._doubted: list[_Step] = []
         self.is_in_doubt = False
         self._shared_in_a_row = 0
         self._timed_pace: float | None = None
@@ -425,33 +430,36 @@ class Scheduler:
 
     # The measured steps.
 
-    def note_alone(
-        self, kind: Hashable, work: float, seconds: float, is_steady: bool, age: int = 0
-    ) -> None:
-        """Note the time of a step on the first host. It is steady if the one before was too.
-
-        On a GPU the time comes `age` steps late, so a rest may be over before its steps are timed.
-        """
+    def note_alone(self, kind: Hashable, work: float, seconds: float, is_steady: bool) -> None:
+        """Note the time of a step on the first host. It is steady if the one before was too."""
+        log.detail(lambda: f"a step alone took {seconds:.4g} s for the work {work:.4g}")
         self._clock.undivided(kind, work, seconds)
         self._own_step = seconds or math.inf
         if is_steady:
             self._shared_in_a_row = 0
             self._timed_pace = None
-        if self.is_in_doubt and self._clock.passes - age >= self._rest.until:
-            self._judge()
+        if self.is_in_doubt and not self._doubted:
+            self._doubted = list(self._judged)
+            self._judged.clear()
 
-    def note_shared(self, kind: Hashable, work: float, seconds: float) -> None:
-        """Note the time of a shared step."""
+    def note_shared(self, kind: Hashable, work: float, seconds: float, pace: float = 1.0) -> None:
+        """Note the time of a shared step, and the pace of the first host's part."""
+        log.detail(
+            lambda: (
+                f"a shared step took {seconds:.4g} s for the work {work:.4g}, at the pace {pace:.4g}"
+            )
+        )
         clock = self._clock
-        clock.divided(kind, work, seconds)
+        clock.divided(kind, work, seconds, pace)
         self._shared_in_a_row += 1
         # The first step after a shared one isn't steady, so each timing takes one step more.
         if missing := clock.missing_samples(kind):
             if clock.num_uncompared(kind) >= (_JUDGED if self._is_fixed else 1):
                 self.stay_alone(StepState.TIMED, missing * clock.num_kinds + 1)
             return
-        self._judged.append((kind, work, seconds))  # a doubt may be settled only many steps later
-        if self._is_fixed or self.is_in_doubt:
+        self._judged.append((kind, work, seconds))
+        awaits_timing = self.is_in_doubt and not self._doubted  # which may come many steps later
+        if self._is_fixed or awaits_timing:
             return
         if self._is_timing_due():
             self._shared_in_a_row = 0
@@ -460,7 +468,7 @@ class Scheduler:
         elif self._shared_in_a_row > 4 * _JUDGED:
             self._pause = _SHORTEST_PAUSE
             self._num_failed = 0
-        if len(self._judged) == _JUDGED:
+        if len(self._judged) >= min(_JUDGED, _JUDGED // 2 * clock.num_kinds):
             self._judge()
 
     def stay_alone(self, state: StepState, num_steps: int) -> None:
@@ -484,6 +492,7 @@ class Scheduler:
         self._pause = _SHORTEST_PAUSE
         self._num_failed = 0
         self.is_in_doubt = False
+        self._doubted = []
         self._judged.clear()
 
     def _usual_step(self) -> float:
@@ -517,7 +526,13 @@ class Scheduler:
         return rest.joiners is None or rest.joiners == list(self._joiners.values())
 
     def _rest_after_failure(self, steps_lost: float) -> int:
-        """Count an attempt that has saved no time. Returns the steps that make up for it."""
+        """Count an attempt that has saved no time. Returns the steps that make up for it.
+
+        A run that is still ahead of `python` has nothing to make up for. Its rests only double, so
+        a joiner's slow moment keeps it alone for about as long again.
+        """
+        if (self._clock.saved or 0.0) > 0:
+            return 0
         least = _CHEAPEST_ATTEMPT * 2 ** min(self._num_failed, _MOST_DOUBLINGS) / self._own_step
         self._num_failed += 1
         return min(round(_PATIENCE * max(steps_lost, least)), _LONGEST_REST)
@@ -566,24 +581,34 @@ class Scheduler:
         return StepState.CHECK_POSTPONED
 
     def _judge(self) -> None:
-        """Pause if shared steps lose time, each time for longer."""
+        """Pause if shared steps lose time both before and after a timing of the first host alone.
+
+        A slow moment of the machine that covers both has slowed that timing too.
+        """
         clock = self._clock
-        alone = [clock.estimate(kind, work) for kind, work, _ in self._judged]
-        shared = [seconds for *_, seconds in self._judged]
-        savings = [own - together for own, together in zip(alone, shared, strict=True)]
-        # The worst step is left out, since one late joiner says nothing about the parts.
-        is_losing = sum(savings) - min(savings) < 0
-        self.is_in_doubt = is_losing and not self.is_in_doubt
-        if self.is_in_doubt:  # the first host may have become slower since it was timed
+        doubted, self._doubted = self._doubted, []
+        is_losing = self._are_losing(self._judged)
+        is_confirmed = is_losing and bool(doubted) and self._are_losing(doubted)
+        self.is_in_doubt = is_losing and not is_confirmed
+        if self.is_in_doubt:
             clock.forget_old_samples()
             self.stay_alone(StepState.TIMED, (SAMPLES + 1) * clock.num_kinds)
-        elif is_losing:
+        elif is_confirmed:
+            steps = [*doubted, *self._judged]
+            loss = -statistics.median(self._savings(steps))
+            alone = clock.estimate(*steps[-1][:2])
             self._pause = min(2 * self._pause, _LONGEST_PAUSE)
-            steps_lost = -statistics.median(savings) * _JUDGED / alone[-1]
-            length = max(self._pause, self._rest_after_failure(steps_lost))
+            length = max(self._pause, self._rest_after_failure(loss * len(steps) / alone))
             self._log(
-                f"a rest of {length} steps, since {_JUDGED} shared ones took "
-                f"{format_time(sum(shared))}, against {format_time(sum(alone))} alone"
+                f"a rest of {length} steps, since {len(steps)} shared ones took about "
+                f"{format_time(alone + loss)} each, against {format_time(alone)} alone"
             )
             self.stay_alone(StepState.SLOWER, length)
             self._judged.clear()
+
+    def _savings(self, steps: Iterable[_Step]) -> list[float]:
+        return [self._clock.estimate(kind, work) - seconds for kind, work, seconds in steps]
+
+    def _are_losing(self, steps: Iterable[_Step]) -> bool:
+        # The worst step is left out, since one late joiner says nothing about the parts.
+        return sum(sorted(self._savings(steps))[1:]) < 0

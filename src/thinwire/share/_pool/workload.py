@@ -144,6 +144,11 @@ class Workload:
         """Whether it is refused, or its last attempt to share has ended in a rest."""
         return self.is_refused or self._agenda.rest.until > self._agenda.paid_at
 
+    @property
+    def present_pace(self) -> float:
+        """The first host's seconds for each unit of work: just now, or usually if it is idle."""
+        return (0.0 if self._is_idle else self.speeds.last_pace) or self.seconds_alone(1.0)
+
     def may_share(self) -> bool:
         """Whether this pass may be divided or checked. It costs next to nothing to ask."""
         return self._scheduler.may_share(self._agenda, not self.rest and self._has_free_joiner())

@@ -220,6 +220,7 @@ class SharedTrainer:
                 end=self._now(),
                 is_divided=is_sent,
                 is_checked=self._recorded is not None,
+                pace=self._training.workload.present_pace,
                 on_timed=on_timed,
             )
         self._pool.end_pass(self._works, self._loss, ended)

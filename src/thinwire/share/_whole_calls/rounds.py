@@ -72,6 +72,7 @@ class Rounds:
                 is_divided=True,
                 is_checked=False,
                 count=ended.count,
+                pace=self._workload.present_pace,
                 on_divided=self._workload.paces.append,
             )
         )

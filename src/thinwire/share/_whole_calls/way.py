@@ -466,6 +466,7 @@ class WholeCalls:
                 end=self._pool.timeline.moment(record.device),
                 is_divided=False,
                 is_checked=strategy.is_checked,
+                pace=self.workload.present_pace,
             )
             backward.passes.append(alone)
 
