@@ -445,9 +445,7 @@ class Scheduler:
     def note_shared(self, kind: Hashable, work: float, seconds: float, pace: float = 1.0) -> None:
         """Note the time of a shared step, and the pace of the first host's part."""
         log.detail(
-            lambda: (
-                f"a shared step took {seconds:.4g} s for the work {work:.4g}, at the pace {pace:.4g}"
-            )
+            lambda: f"a shared step took {seconds:.4g} s for the work {work:.4g}, pace {pace:.4g}"
         )
         clock = self._clock
         clock.divided(kind, work, seconds, pace)
