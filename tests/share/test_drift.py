@@ -101,6 +101,10 @@ def test_a_joiners_slow_moment_keeps_the_run_alone_for_at_most_twice_its_length(
     assert scheduler.counts[StepState.SLOWER] <= 2 * length
 
 
+def test_a_loss_in_every_third_step_ends_the_sharing():
+    assert run([(1, 0.9), (1, 0.9), (1, 3)] * 20)[0].is_slower
+
+
 def test_noisy_steps_that_lose_time_still_end_the_sharing():
     chance = random.Random(0)
     steps = [(chance.uniform(0.8, 1.2), 1.2 * chance.uniform(0.8, 1.2)) for _ in range(2000)]

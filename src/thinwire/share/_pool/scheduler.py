@@ -584,15 +584,17 @@ class Scheduler:
         A slow moment of the machine that covers both has slowed that timing too.
         """
         clock = self._clock
-        doubted, self._doubted = self._doubted, []
+        was_losing = self._are_losing(self._doubted)
         is_losing = self._are_losing(self._judged)
-        is_confirmed = is_losing and bool(doubted) and self._are_losing(doubted)
-        self.is_in_doubt = is_losing and not is_confirmed
+        if was_losing and not is_losing and len(self._judged) < _JUDGED:
+            return  # every third step may be the one that loses
+        steps = [*self._doubted, *self._judged]
+        self._doubted = []
+        self.is_in_doubt = is_losing and not was_losing
         if self.is_in_doubt:
             clock.forget_old_samples()
             self.stay_alone(StepState.TIMED, (SAMPLES + 1) * clock.num_kinds)
-        elif is_confirmed:
-            steps = [*doubted, *self._judged]
+        elif is_losing:
             loss = -statistics.median(self._savings(steps))
             alone = clock.estimate(*steps[-1][:2])
             self._pause = min(2 * self._pause, _LONGEST_PAUSE)
