@@ -171,8 +171,9 @@ def test_dividing_stops_where_it_is_slower_and_the_time_alone_is_known(divided, 
 def test_a_machine_whose_speed_changes_goes_on_dividing_and_knows_its_time(later):
     alone = [1.0] * 20 + [later] * 160
     clock, scheduler, total = run_clock((x, 0.6 * x) for x in alone)
+    # The pace is a median of three, and so follows a change one step late.
     for saved in (clock.saving.low, clock.saved, clock.saving.high):
-        assert total + saved == pytest.approx(sum(alone))
+        assert total + saved == pytest.approx(sum(alone) - (later - 1))
     assert total < 0.64 * sum(alone)
     assert not scheduler.is_slower
 
