@@ -233,7 +233,7 @@ def test_the_time_of_a_call_that_is_repeated_whole_counts_as_lost(share):
             os.lost += 10
             raise norm_exchange.JoinerLostError
         norm_exchange.Lockstep.others, _time.now = lose, lambda: plain() + os.lost
-        Scheduler.note_shared = lambda self, kind, work, seconds: print(f"lost {seconds >= 10}")
+        Scheduler.note_shared = lambda self, kind, work, seconds, _: print(f"lost {seconds >= 10}")
         train(Net(), steps=4)
     """)
     result.is_pythons(part=0, says="lost True")
