@@ -3,8 +3,7 @@
     python benchmarks/sharing/tables.py
 
 A table counts every round of a case's latest code. Its place is between `<!-- table: NAME -->`
-and `<!-- end -->`. Text between `<!-- until: NAME -->` and `<!-- end -->` is an earlier version's
-measurement, and is deleted once that table has all its cases.
+and `<!-- end -->`.
 
 `make bench` leaves this script out: it measures nothing.
 """
@@ -232,7 +231,6 @@ TABLES = {
     "short": Table(_short(SHORT), _overview, is_a_set=True),
     "images": Table(_IMAGES, _by_way),
     "lora": Table(_LORA, _by_way),
-    "slow-link": Table(_LORA[-1:], _by_way),
     "estimates": Table([*_SIX, *_IMAGES, _LORA[0]], _estimates),
     "short-estimates": Table(_short(SHORT), _estimates),
     "error": Table(_COPIES, _errors),
@@ -241,14 +239,11 @@ TABLES = {
 
 def readme_table() -> str:
     """The six long programs, in few columns."""
-    table = Table(_SIX, _headline, is_a_set=True)
-    return table.text() if table.measured() else "The six programs have not been timed yet."
+    return Table(_SIX, _headline, is_a_set=True).text()
 
 
 def readme_short_scripts() -> str:
     """One sentence on the short scripts."""
-    if TABLES["short"].missing():
-        return "Public scripts that were cut to about a minute gained little, and some ended later."
     medians = TABLES["short"].medians()
     return (
         f"In {len(medians)} public scripts that were cut to about a minute, the median speed-up "
@@ -260,12 +255,10 @@ def filled(page: str) -> str:
     """A page with its tables written anew."""
 
     def block(match: re.Match[str]) -> str:
-        kind, name = match.groups()
-        if kind == "until":
-            return match[0] if TABLES[name].missing() else ""
+        name = match[1]
         return f"<!-- table: {name} -->\n\n{TABLES[name].text()}\n\n<!-- end -->\n\n"
 
-    return re.sub(r"<!-- (table|until): (\S+) -->.*?<!-- end -->\n*", block, page, flags=re.S)
+    return re.sub(r"<!-- table: (\S+) -->.*?<!-- end -->\n*", block, page, flags=re.S)
 
 
 def pages() -> dict[Path, str]:
