@@ -180,6 +180,26 @@ def test_the_heaps_stop_growing_after_a_few_steps(share):
     assert printed(result, "mapped") < 10 * WEIGHTS
 
 
+@pytest.mark.parametrize("way", WAYS)
+def test_steps_leave_no_tensors_behind_on_a_cpu(share, way):
+    """Even one of four bytes can keep glibc from using a large freed block again."""
+    script = """
+        import gc, itertools
+        from torch.optim.optimizer import register_optimizer_step_post_hook
+        steps = itertools.count(1)
+
+        def count_tensors(*_):
+            if HOST == "first" and (step := next(steps)) in (15, 45):
+                gc.collect()
+                print(f"at {step}:", sum(type(x) is torch.Tensor for x in gc.get_objects()))
+
+        register_optimizer_step_post_hook(count_tensors)
+    """
+    result = share(script, WAYS[way].replace("(", "(45, "))
+    result.is_pythons(part=0.1)
+    assert printed(result, "at 45") - printed(result, "at 15") < 10
+
+
 @pytest.mark.parametrize("device", ["", pytest.param(GPU, marks=needs_card)], ids=["CPU", "GPU"])
 def test_a_model_that_is_larger_than_the_bound_passes_in_pieces(share, device):
     script = """

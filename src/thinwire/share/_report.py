@@ -24,7 +24,7 @@ _STRETCHES = 50
 
 @dataclass
 class _Point:
-    """Some passes in a row. `loss` is their sum, and stays on its device until the end."""
+    """Some passes in a row. `loss` is their sum, which a GPU keeps until the end."""
 
     time: float
     parts: dict[str, float]
@@ -101,6 +101,10 @@ class Journal:
         self._queued.clear()
 
     def _enter(self, moment: float, parts: dict[str, float], loss: Any) -> None:
+        if getattr(loss, "is_cpu", False):
+            # A small tensor that stays keeps glibc from using the large freed blocks beside it
+            # again. With one from each step, the heap grows by gigabytes.
+            loss = loss.item()
         has_loss = loss is not None
         seconds = moment - self.began
         self._first_at = self._first_at or seconds
