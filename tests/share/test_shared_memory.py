@@ -102,6 +102,26 @@ def test_each_way_gives_pythons_weights_through_shared_memory(share, way, device
     assert "bits" not in result.output
 
 
+@pytest.mark.parametrize(
+    ("device", "local", "is_early"),
+    [("", True, False), ("", False, True), pytest.param(GPU, True, True, marks=needs_card)],
+    ids=["CPU", "CPU behind a link", "GPU"],
+)
+def test_a_gradient_leaves_during_the_pass_only_if_both_can_overlap(share, device, local, is_early):
+    script = """
+        def encode(self, number, params, plain=stream.GradientStream.encode, **settings):
+            if params[0].grad is None:
+                print("leaves during the pass", flush=True)
+            return plain(self, number, params, **settings)
+
+        stream.GradientStream.encode = encode
+        train()
+    """
+    result = share(device, script, local=local, bits=None if local else 32)
+    result.is_pythons(part=0.1)
+    assert ("leaves during the pass" in (result.folder / "bob.log").read_text()) == is_early
+
+
 def test_a_write_in_a_local_joiners_pass_shows(share):
     script = """
         class Net(nn.Sequential):

@@ -275,9 +275,11 @@ class Worker:
                         exchange.held.append(packet)
 
         spans = [group.span for group in self._reference.groups]
+        # A CPU makes its own copies into shared memory, so they can't overlap its pass.
+        early = not (self._is_exact and self.device.type == "cpu")
         self._post = post
         try:
-            with leaving(self.params, spans, encode, post):
+            with leaving(self.params, spans, encode, post, early):
                 yield
         finally:
             self._post = None

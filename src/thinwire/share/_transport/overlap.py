@@ -103,6 +103,7 @@ def leaving(
     spans: Sequence[Span],
     send: Callable[[int], None],
     poll: Callable[[bool], None] = lambda _: None,
+    early: bool = True,
 ) -> Iterator[None]:
     """Send each span as soon as the block's backward pass has reached all its parameters.
 
@@ -113,6 +114,7 @@ def leaving(
         spans: The sets of parameters that leave together.
         send: Starts to send the span of this number.
         poll: Sends what the device has coded. With True, it waits for all that was started.
+        early: Without it, all spans go at the block's end, which spares each two checksums.
     """
     missing = [set(span.members) for span in spans]
     sent: dict[int, list[torch.Tensor]] = {}
@@ -130,7 +132,7 @@ def leaving(
         poll(False)
 
     with contextlib.ExitStack() as hooks:
-        for index, span in enumerate(spans if len(spans) > 1 else []):
+        for index, span in enumerate(spans if early and len(spans) > 1 else []):
             for member in span.members:
                 register = params[member].register_post_accumulate_grad_hook
                 hooks.enter_context(register(lambda _, i=index, m=member: reached(i, m)))
