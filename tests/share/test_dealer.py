@@ -7,6 +7,7 @@ from unittest import mock
 
 import pytest
 
+from thinwire._base.parts import parse_parts
 from thinwire.errors import InputError
 from thinwire.share._by_rows.strategy import RowSplitter
 from thinwire.share._dealing.clock import Clock
@@ -23,7 +24,7 @@ from thinwire.share._dealing.speeds import Speeds
 from thinwire.share._pool.pool import Pool
 from thinwire.share._pool.scheduler import Scheduler
 from thinwire.share._report import Journal, Outcome
-from thinwire.share._settings import Sharing, parse_parts
+from thinwire.share._settings import Sharing
 from thinwire.share._transport.messages import Weights
 
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire._base import log
+from thinwire._base.parts import parse_parts
 from thinwire._base.patching import patch
 from thinwire._base.printing import say
 from thinwire._base.system.awake import staying_awake
@@ -36,7 +37,7 @@ from thinwire.hosts._share.training import Inviting as Inviting
 from thinwire.hosts._version import code_version
 from thinwire.run._tracebacks import hide_own_frames
 from thinwire.run.program import Program
-from thinwire.share._settings import Sharing, parse_parts
+from thinwire.share._settings import Sharing
 
 _CLOSING = 0.5
 

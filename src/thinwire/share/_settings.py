@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -58,20 +57,3 @@ class Sharing:
     def num_awaited(self) -> int:
         """The number of joiners without which the training doesn't start."""
         return (len(self.parts) if self.parts else self.hosts) - 1
-
-
-def parse_parts(text: str) -> tuple[float, ...]:
-    """Read the value of `--parts`.
-
-    >>> parse_parts("2:1")
-    (2.0, 1.0)
-    """
-    try:
-        parts = tuple(float(word) for word in text.split(":"))
-    except ValueError:
-        parts = ()
-    if len(parts) < 2 or min(parts) <= 0 or not math.isfinite(sum(parts)):
-        raise InputError(
-            f"--parts {text!r}: give a number above 0 for each machine, this one's first, as in 2:1"
-        )
-    return parts
