@@ -9,6 +9,7 @@ import torch
 
 import thinwire as tw
 from thinwire.loop.auto import _chooser
+from thinwire.loop.core._timing import StepTimer
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("on_hosts")]
 
@@ -87,7 +88,7 @@ def test_auto_is_given_the_steps_at_which_lightning_validates_and_saves(
 def test_auto_takes_no_local_steps_whose_checkpoints_cost_more_than_they_save(monkeypatch):
     clock = itertools.count()
     monkeypatch.setattr(_chooser, "time_all_reduce", lambda *_: (0.0, 5.0))
-    monkeypatch.setattr(_chooser.Chooser, "_busy", lambda _: next(clock))
+    monkeypatch.setattr(StepTimer, "_busy", lambda _: next(clock))
     chosen = [
         fit({"method": "auto", "steps": 1000}, saver, limit_val_batches=0, max_steps=10)[2].method
         for saver in (None, {"every_n_train_steps": 2})

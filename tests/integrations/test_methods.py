@@ -26,6 +26,7 @@ from thinwire.compress.few_bits import from_e3m0, to_e3m0
 from thinwire.errors import InputError
 from thinwire.loop.auto import _chooser
 from thinwire.loop.core._refuse import why_not_in_loops
+from thinwire.loop.core._timing import StepTimer
 from thinwire.methods import METHODS, load_method
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("on_hosts")]
@@ -309,7 +310,7 @@ def fix_times(monkeypatch, exchange, step=1):
     """For `auto`, an exchange and a step take so many seconds."""
     clock = itertools.count(step=step)
     monkeypatch.setattr(_chooser, "time_all_reduce", lambda *_: (0.0, exchange))
-    monkeypatch.setattr(_chooser.Chooser, "_busy", lambda _: next(clock))
+    monkeypatch.setattr(StepTimer, "_busy", lambda _: next(clock))
 
 
 @pytest.mark.parametrize("exchange", [0.0, 100.0])
@@ -345,7 +346,7 @@ def test_auto_goes_by_speed(tmp_path, monkeypatch):
     fix_times(monkeypatch, 0.0, step=1 + 3 * tw.rank())
     trainer = trainer_for("auto", tmp_path, max_steps=2 * STEPS)
     clock = itertools.count(step=1 + 3 * tw.rank())
-    monkeypatch.setattr("thinwire.loop.pacing.Pacer._busy", lambda _: next(clock))
+    monkeypatch.setattr(StepTimer, "_busy", lambda _: next(clock))
     trainer.train()
     fast, slow = all_gathered(trainer.model.seen)
     assert sorted(fast + slow) == sorted(2 * X[:, 0].tolist())
@@ -381,7 +382,7 @@ def test_a_state_dict_inside_a_round_is_the_shared_model(tmp_path):
 def test_a_trainer_goes_by_speed(method, tmp_path, monkeypatch):
     """Each sample is trained on once, also after resuming inside a round."""
     clock = itertools.count(step=100 + 200 * tw.rank())
-    monkeypatch.setattr("thinwire.loop.pacing.Pacer._busy", lambda _: next(clock))
+    monkeypatch.setattr(StepTimer, "_busy", lambda _: next(clock))
     monkeypatch.setitem(globals(), "SAVED_AT", 3)  # a fragment is under way
     more = {"train_sampling_strategy": "random", "logging_steps": 1, "lr_scheduler_type": "linear"}
     longer = {"delay": 2, "merge": "keep"} if method == "streaming" else {}
@@ -450,7 +451,7 @@ def test_by_speed_each_batch_is_loaded_once_by_the_workers(
     workers, persistent, tmp_path, monkeypatch
 ):
     clock = itertools.count(step=100 + 200 * tw.rank())
-    monkeypatch.setattr("thinwire.loop.pacing.Pacer._busy", lambda _: next(clock))
+    monkeypatch.setattr(StepTimer, "_busy", lambda _: next(clock))
     trainer = trainer_for(
         "localsgd", tmp_path, {"pace": "speed"}, max_steps=2 * STEPS, eval_strategy="no",
         save_strategy="no", dataloader_num_workers=workers, include_num_input_tokens_seen="all",

@@ -9,6 +9,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import thinwire as tw
 from thinwire.errors import InputError
+from thinwire.loop.core._timing import StepTimer
 from thinwire.methods import TopK
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("on_hosts")]
@@ -48,7 +49,7 @@ def test_buckets_never_add_scaled_gradients_to_unscaled_ones(method):
 
 def test_a_slow_rank_logs_no_loss_of_zero_before_it_is_dealt_a_batch(monkeypatch):
     clock = itertools.count(step=1 + 3 * tw.rank())
-    monkeypatch.setattr("thinwire.loop.auto._chooser.Chooser._busy", lambda _: next(clock))
+    monkeypatch.setattr(StepTimer, "_busy", lambda _: next(clock))
     monkeypatch.setattr("thinwire.loop.auto._chooser.time_all_reduce", lambda *_: (0.0, 0.0))
     trainer = trainer_for("auto", max_steps=2000, logging_steps=1, learning_rate=1e-5)
     trainer.add_callback(stop_after(10))

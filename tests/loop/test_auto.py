@@ -13,9 +13,9 @@ import torch
 
 import thinwire as tw
 from thinwire.cluster import Cluster, Node, Site
-from thinwire.loop import pacing
 from thinwire.loop.auto import _chooser
 from thinwire.loop.core._running import running
+from thinwire.loop.core._timing import StepTimer
 from thinwire.measure.host import memory_facts
 from thinwire.methods import LocalSGD, StreamingDiLoCo
 from thinwire.planner import quick_cluster
@@ -38,8 +38,7 @@ def train(exchange, method="auto", *, stop=24, folder=None, slowdown=1, warm_up=
     optimizers = [torch.optim.AdamW(group, lr) for group in groups]
     scaler = torch.GradScaler("cpu", enabled=bool(overflows))
     with pytest.MonkeyPatch.context() as patch, contextlib.redirect_stderr(io.StringIO()) as said:
-        for timed in (_chooser.Chooser, pacing.Pacer):
-            patch.setattr(timed, "_busy", lambda _: clock[0])
+        patch.setattr(StepTimer, "_busy", lambda _: clock[0])
         patch.setattr(_chooser, "time_all_reduce", lambda *_: (0.0, exchange))
         patch.setattr(_chooser, "_spare_memory", lambda: spare if rank else 1e9)
         with tw.distribute(model, optimizers, method=method, **more):

@@ -20,10 +20,10 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import thinwire as tw
 from thinwire.loop.auto import _chooser
+from thinwire.loop.core._timing import StepTimer
 from thinwire.loop.dealing._on_demand import Desk, Request
 from thinwire.loop.dealing._source import why_line_counts
 from thinwire.loop.interface import DealtLoaders
-from thinwire.loop.pacing import Pacer
 
 
 def on_hosts(test):
@@ -75,8 +75,7 @@ def script(method="ashl", rows=120, fast=0, chosen=None, **loading):
     ):
         monkeypatch.setattr(Desk, "answer", with_given_speed)
         monkeypatch.setattr(_chooser, "time_all_reduce", lambda *_: (0.0, 0.1))
-        for timed in (_chooser.Chooser, Pacer):
-            monkeypatch.setattr(timed, "_busy", lambda _: next(clock))
+        monkeypatch.setattr(StepTimer, "_busy", lambda _: next(clock))
         if chosen:
             monkeypatch.setattr(_chooser, "build_method", choosing)
         yield s

@@ -10,8 +10,8 @@ from torch.optim import lr_scheduler as schedules
 from torch.utils.data import DataLoader
 
 import thinwire as tw
-from thinwire.loop.auto._length import _lowest_at, epoch_steps, schedule_length, scheduled_steps
 from thinwire.loop.core._running import running
+from thinwire.loop.core._schedulers import _lowest_at, schedule_length
 
 
 def cosine(step):
@@ -42,8 +42,7 @@ def test_the_length_comes_from_the_scheduler_and_the_loader(make, each_step, len
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     scheduler = make(optimizer)
     with tw.distribute(model, optimizer, method="auto", progress=False):
-        chooser = running[0].chooser
-        with chooser._loading.start():
+        with running[0].length.watch_loaders():  # a single rank leaves the loaders alone
             for index, x in zip(range(14), DataLoader(torch.ones(40, 2)), strict=False):
                 model(x).sum().backward()
                 if index == 4:
@@ -51,10 +50,9 @@ def test_the_length_comes_from_the_scheduler_and_the_loader(make, each_step, len
                 if index % 2:
                     optimizer.step()
                     optimizer.zero_grad()
-                    chooser._batches.append(chooser._loading.batches.copy())
                     if each_step:
                         scheduler.step()
-        assert scheduled_steps(running[0], epoch_steps(chooser._batches), probe=True) == length
+        assert running[0].length.steps() == length
 
 
 @pytest.mark.parametrize(

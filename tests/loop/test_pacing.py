@@ -11,8 +11,9 @@ import torch
 
 import thinwire as tw
 from thinwire.errors import InputError
-from thinwire.loop import pacing
+from thinwire.loop.core import _timing
 from thinwire.loop.core._running import running_loop
+from thinwire.loop.core._timing import StepTimer
 from thinwire.testing.processes import run_processes
 
 
@@ -30,7 +31,7 @@ def step(model, optimizer, slope=1.0):
 
 def train(rank, size, folder):
     clock = itertools.count(step=1 + 2 * rank)
-    pacing.Pacer._busy = lambda pacer: next(clock)
+    StepTimer._busy = lambda timer: next(clock)
     found = []
     for total in (8, 11):
         model, optimizer = pair()
@@ -70,7 +71,7 @@ def test_a_rank_three_times_as_fast_takes_three_times_the_steps(tmp_path):
 def slowing(rank, size):
     """Each round's steps, and whether it has waited for the speeds. Rank 1 slows in the fourth."""
     seconds, waits, found = [0], [], []
-    pacing.Pacer._busy = lambda pacer: seconds[0]
+    StepTimer._busy = lambda timer: seconds[0]
     model, optimizer = pair()
     with tw.distribute(model, optimizer, method="localsgd", every=4, pace="speed"):
         control = running_loop("the test").control
@@ -95,7 +96,7 @@ def test_steady_speeds_cost_no_wait_and_a_change_is_followed_a_round_later():
 def streamed(rank, size):
     """By pace: the steps of each round, the final weight, and the fragments sent."""
     clock = itertools.count(step=1 + 2 * rank)
-    pacing.Pacer._busy = lambda pacer: next(clock)
+    StepTimer._busy = lambda timer: next(clock)
     found, plain = {}, {"outer_lr": 1.0, "outer_momentum": 0.0, "merge": "keep", "bits": 32}
     for pace in ("speed", "equal"):
         model, optimizer = pair()
@@ -123,9 +124,9 @@ def test_streaming_goes_by_speed_and_sends_each_fragment_once():
 def loading_in_bursts(rank, size):
     """Steps take 1 s on both ranks. Rank 1 waits 8 s for every fourth batch."""
     seconds = [0.0]
-    clock, plain = itertools.count(), pacing.LoadingClock
-    pacing.Pacer._busy = lambda pacer: next(clock)
-    pacing.LoadingClock = lambda now: plain(lambda: seconds[0])
+    clock, plain = itertools.count(), _timing.LoadingClock
+    StepTimer._busy = lambda timer: next(clock)
+    _timing.LoadingClock = lambda now: plain(lambda: seconds[0])
 
     def collate(indices):
         seconds[0] += 8 * rank * (indices[0] % 4 == 1)
@@ -147,7 +148,7 @@ def test_loading_counts_as_a_part_of_a_step_also_in_bursts():
 
 def scheduled(rank, size, frozen):
     clock = itertools.count(step=1 + 2 * rank)
-    pacing.Pacer._busy = lambda pacer: next(clock)
+    StepTimer._busy = lambda timer: next(clock)
     model, kinds, rates = torch.nn.Linear(1, 1), torch.optim.lr_scheduler, []
     first, second = (torch.optim.SGD([param], lr=1.0) for param in model.parameters())
     halving = [kinds.ExponentialLR(second, 0.25), kinds.ExponentialLR(second, 2.0)]

@@ -17,8 +17,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 import thinwire as tw
 from thinwire.errors import DeadlockError, NonFiniteError, PeerDiedError
-from thinwire.loop.auto._chooser import Chooser
 from thinwire.loop.core import _catching_up
+from thinwire.loop.core._timing import StepTimer
 from thinwire.testing.processes import Ended, run_processes
 from thinwire.wire import _deadlock, _transport
 
@@ -135,7 +135,7 @@ def fast_link():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("thinwire.loop.auto._chooser.time_all_reduce", lambda *_: (1e-9, 1e-9))
         clock = itertools.count(step=10.0)
-        patch.setattr(Chooser, "_busy", lambda _: next(clock))
+        patch.setattr(StepTimer, "_busy", lambda _: next(clock))
         yield
 
 

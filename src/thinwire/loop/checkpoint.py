@@ -456,7 +456,7 @@ def _check_can_load(loop: Loop, what: str) -> None:
 
 def _can_save(loop: Loop) -> bool:
     """Whether the loop is between two steps, of which the first may have been skipped."""
-    begun = loop.inside_step or (loop.in_rounds and loop.stride is not None)
+    begun = loop.inside_step or (loop.in_rounds and loop.global_step.stride is not None)
     if not (begun or (loop.flat.has_news() and any(bool(x.any()) for x in own_grads(loop.flat)))):
         return True
     if loop.in_rounds:

@@ -4,7 +4,6 @@ This is no part of thinwire's public API. `tests/test_layers.py` keeps the other
 """
 
 from thinwire.loop.auto._following import times_differ
-from thinwire.loop.auto._length import schedule_length
 from thinwire.loop.core._control import Control
 from thinwire.loop.core._generators import Generators
 from thinwire.loop.core._loop import Loop
@@ -13,6 +12,7 @@ from thinwire.loop.core._model_hooks import add_forward_pre_hook
 from thinwire.loop.core._optimizer import OptimizerPatch, optimized
 from thinwire.loop.core._refuse import Unsuited
 from thinwire.loop.core._running import at_exit, running
+from thinwire.loop.core._schedulers import schedule_length
 from thinwire.loop.data._checks import UnequalDataWarning, sharded_loaders, warn_of_unequal
 from thinwire.loop.data._loaders import order_generators, tell_epoch
 from thinwire.loop.data._reader import Reader, batch_indices

@@ -4,24 +4,22 @@ from __future__ import annotations
 
 import contextlib
 import math
-import statistics
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from typing import Any, Protocol, TypeVar
+from typing import Any
 
 from thinwire._base.patching import substitute
-from thinwire._base.torch_internals import inner_schedulers
 from thinwire.errors import InputError
 from thinwire.loop.core._control import AbstractGather
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._running import running, running_loops
+from thinwire.loop.core._schedulers import schedulers_for
 from thinwire.loop.core._settings import same_setting, settings_of
-from thinwire.loop.data._timing import LoadingClock
+from thinwire.loop.core._timing import StepTimer
 from thinwire.loop.hooks._base import open_hooks
-from thinwire.loop.hooks._wrappers import alive, unwrapped
+from thinwire.loop.hooks._wrappers import unwrapped
 from thinwire.loop.launch import current_launch
 from thinwire.methods import ADSP
-from thinwire.methods.meetings import Place
 from thinwire.methods.rounds import DealsSteps
 from thinwire.worker.batches import split_batch
 
@@ -122,11 +120,9 @@ class Pacer:
         self._equal = [1.0] * self._first.comm.size
         self._speeds: Sequence[float] = ()
         self._planned: Sequence[float] = ()  # speeds that were fixed early for the next round
-        self._seconds: list[float] = []
+        self._timer = StepTimer([loop.comm for loop in loops])
         self._posted: AbstractGather | None = None  # step times that are on their way
         self._steady = False  # whether the last ones have brought no news
-        self._loaded_for = 0.0  # seconds of this round's steps in which a loader was awaited
-        self._loading = LoadingClock(self._first.comm.now)
         self._in_round = contextlib.ExitStack()
         self._first.stops.append(self._in_round.close)
         self._before: dict[int, tuple[int, int]] = {}
@@ -144,12 +140,11 @@ class Pacer:
         else:
             length = self._free_length(first.steps)
         counts = self._divide(first.steps, length, speeds)
+        stride = length / counts[first.comm.rank]
         for loop in self.loops:
-            stride = length / counts[first.comm.rank]
-            total = loop.length or loop.body.place.length
-            loop.body.place = Place(loop.steps, stride, loop.steps + length, total)
+            loop.global_step.begin_stretch(stride, loop.length.told, length)
         self.in_round, self._began = True, first.comm.now()
-        self._in_round.enter_context(self._loading.start())
+        self._in_round.enter_context(self._timer.loading.start())
         return length, counts
 
     def plan_next_round(self, length: int) -> Sequence[int]:
@@ -183,12 +178,12 @@ class Pacer:
     def stepping(self, done: int) -> Iterator[None]:
         """Within, the caller takes a step, after which `done` of the plan's are done."""
         for loop in self.loops:
-            loop.stride = done - loop.steps
-        began, loaded = self._busy(), self._loading.steady
+            loop.global_step.count_to(done)
+        self._timer.begin()
         yield
         if self.in_round:
-            self._loaded_for += self._loading.steady - loaded
-            self._seconds.append(self._busy() - began)
+            self._timer.end()
+        self._timer.pause()
 
     def tries(self, done: int) -> Iterator[None]:
         """Yield until the caller has taken such a step."""
@@ -202,14 +197,14 @@ class Pacer:
                 raise InputError("steps by speed need all optimizers to step, or to skip, together")
             if first.worker.steps != before:
                 return
-            del self._seconds[-1:]
+            self._timer.drop_last()
         raise InputError("each pass of the inner loop of tw.rounds() needs an optimizer.step()")
 
     def schedule_steps(self, loop: Loop) -> int:
         """What a scheduler's step counts for now: as much as the optimizer's step before it."""
         steps, skipped = self._before[id(loop)]
         if loop.worker.steps != steps:
-            return loop.stride or 0
+            return loop.global_step.stride or 0
         return int(loop.decisions.skipped == skipped)
 
     def leave_round(self) -> None:
@@ -219,8 +214,12 @@ class Pacer:
         if paced:
             self._restart(self._equal)
         for loop in self.loops:
-            loop.stride, loop.comm.step = None if paced else 1, loop.steps
-            loop.body.place = Place(loop.steps, length=loop.body.place.length)
+            if paced:
+                loop.global_step.wait_for_round()
+            else:
+                loop.global_step.count_each()
+            loop.global_step.end_stretch()
+            loop.comm.step = loop.steps
 
     def end_round(self) -> None:
         """Leave a whole round, and learn the speeds measured in it. All ranks call. Blocks."""
@@ -238,7 +237,7 @@ class Pacer:
             return
         rates = [group.get("lr") for loop in self.loops for group in settings_of(loop.optimizer)]
         own = [self._step_time(), rates if self._compares_rates else [], bool(self.objection)]
-        self._seconds, self._loaded_for = [], 0.0
+        self._timer.clear()
         if self._steady or isinstance(first.method, DealsSteps):
             # Read them later: they would take a trip over the link, maybe behind a fragment.
             self._posted = first.control.gather(f"pace after {first.steps}")
@@ -264,13 +263,9 @@ class Pacer:
     def _step_time(self) -> float:
         """Seconds of one of this rank's steps in the round that has just ended."""
         if self._first.method.paced:
-            return statistics.median(self._seconds) + self._loaded_for / len(self._seconds)
+            return self._timer.median()
         # A rank exchanges with the server by itself, so its link is part of its speed.
-        return (self._first.comm.now() - self._began) / len(self._seconds)
-
-    def _busy(self) -> float:
-        """A clock that stands still while this rank waits for other ranks or for a loader."""
-        return self._first.comm.now() - waited(self.loops) - self._loading.total
+        return (self._first.comm.now() - self._began) / len(self._timer.seconds)
 
     def _restart(self, speeds: Sequence[float]) -> None:
         """Have the method divide its next round by these speeds."""
@@ -280,13 +275,6 @@ class Pacer:
             generators = worker.rng.get_state(), worker.shared_rng.get_state()
             with self._first.aside():
                 loop.restart(loop.steps, vars(worker.state), *generators)
-
-
-def waited(loops: Sequence[Loop]) -> float:
-    """Seconds in which a rank has waited for others, in any of its loops."""
-    if loops[0].comm.simulated:  # each gives a copy of the process's one meter
-        return loops[0].comm.meter.waited
-    return sum({id(loop.comm.meter): loop.comm.meter.waited for loop in loops}.values())
 
 
 def _steadied(before: float, measured: float) -> float:
@@ -334,20 +322,11 @@ def _following(step: Callable[..., None], pacer: Pacer, loop: Loop) -> Callable[
     return follow
 
 
-class _HasOptimizer(Protocol):
-    optimizer: Any
-
-
-_Owner = TypeVar("_Owner", bound=_HasOptimizer)
-
-
-def schedulers_of(loops: Sequence[_Owner]) -> list[tuple[Any, _Owner]]:
-    """The schedulers of the loops' optimizers, without those that another one steps."""
-    found = alive("torch.optim.lr_scheduler", "LRScheduler", loops[0].optimizer)
-    inner = {id(each) for outer in found for each in inner_schedulers(outer)}
+def schedulers_of(loops: Sequence[Loop]) -> list[tuple[Any, Loop]]:
+    """The schedulers of the loops' optimizers, each with its loop."""
     return [
-        (each, loop)
-        for each in found
+        (scheduler, loop)
+        for scheduler in schedulers_for([loop.optimizer for loop in loops])
         for loop in loops
-        if id(each) not in inner and unwrapped(vars(each).get("optimizer")) is loop.optimizer
+        if unwrapped(scheduler.optimizer) is loop.optimizer
     ]

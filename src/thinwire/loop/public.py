@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import hashlib
 import os
 import warnings
@@ -19,7 +18,6 @@ from thinwire._base.flat import Flat, digest
 from thinwire.errors import InputError
 from thinwire.loop.auto._bare import BareName, facts_of, is_bare
 from thinwire.loop.auto._chooser import Chooser
-from thinwire.loop.auto._length import LengthWatch, scheduled_steps
 from thinwire.loop.core._catching_up import allow_skipping
 from thinwire.loop.core._control import connect_ranks
 from thinwire.loop.core._loop import Loop
@@ -230,9 +228,7 @@ def begin_loops(
         for loop in loops:
             loop.fitting = fitting
     if (first := loops[0]).comm.size > 1 and type(first.method) in RULES:
-        watch = LengthWatch(first.optimizer, first.comm, first.cautions.length)
-        first.after_step.append(watch.after_step)
-        first.stops.append(watch.stop)
+        first.length.on_found = first.cautions.length
     return loops
 
 
@@ -310,7 +306,6 @@ def _start_journal(
     settings: Mapping[str, Any],
 ) -> None:
     """Give the loop a journal if a record, TensorBoard or a progress display is wanted."""
-    scheduled = functools.cache(lambda: scheduled_steps(loop))
     told = loop.method.steps if isinstance(loop.method, Auto) else 0
     training = Training(
         comm=loop.comm,
@@ -320,7 +315,7 @@ def _start_journal(
         seed=seed,
         params=lambda: [loop.flat.params_P],
         agree=loop.method.traits.agree,
-        length=lambda: loop.length or told or scheduled(),
+        length=lambda: loop.length.told or told or loop.length.scheduled(),
         endpoints=lambda: [loop.comm, *(other.comm for other in running if other is not loop)],
         servers=loop.servers,
     )

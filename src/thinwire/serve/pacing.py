@@ -283,7 +283,7 @@ class Pacing:
         while client.start_again:
             steps = loop.steps
             loop.runner.restart(self._fresh)
-            loop.runner.steps = steps
+            loop.global_step.jump_to(steps)
         if final := client.links[0].final:
             client.setup.load(*final)  # each time, since forward passes change the buffers
             self.over, self._ended = True, min(self._ended, time.monotonic())

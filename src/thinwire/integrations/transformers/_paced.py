@@ -171,7 +171,7 @@ class PacedTrainer:
                 self._local_step(backward, model, batches)
             trained += batches
         self._count_inputs(trained)
-        self._loop.runner.steps = done
+        self._loop.global_step.jump_to(done)
         if self._loop.journal is not None:
             self._loop.journal.steps = done
         self._steps.end_row()

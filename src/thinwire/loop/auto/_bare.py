@@ -16,7 +16,6 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
-from thinwire.loop.auto._length import least_steps
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._steps import GradientRules
 from thinwire.methods import Method, load_method
@@ -68,7 +67,7 @@ class BareName:
         """See `Fitting`."""
         if loop.is_settled:
             return
-        length = self._first.length or least_steps(self._loops)
+        length = self._first.length.told or max(each.length.least() for each in self._loops)
         facts = facts_of(loop.model, [each.optimizer for each in self._loops], loop.comm.size)
         lengths, rates = zip(*loop.control.share([length, facts.rate], "facts"), strict=True)
         facts = replace(facts, steps=min(lengths), rate=rates[0])

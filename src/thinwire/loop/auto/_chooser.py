@@ -9,8 +9,6 @@ from __future__ import annotations
 
 import math
 import os
-import statistics
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -20,13 +18,11 @@ import torch
 from thinwire._base.advice import method_words, worded
 from thinwire._base.patching import Patch
 from thinwire.loop.auto._drift import DriftMeter
-from thinwire.loop.auto._following import Following, Report, StepClock, following_from
-from thinwire.loop.auto._length import epoch_steps, scheduled_steps
+from thinwire.loop.auto._following import LEAST_STEPS, Following, Report, following_from
 from thinwire.loop.auto._links import slowest, time_all_reduce
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._steps import rules_for
-from thinwire.loop.data._timing import LoadingClock
-from thinwire.loop.pacing import waited
+from thinwire.loop.core._timing import StepTimer
 from thinwire.measure.host import memory_facts
 from thinwire.methods import Auto, Method, SparseLoCo, build_method, load_method
 from thinwire.methods.table import method_from_repr
@@ -65,16 +61,15 @@ class Chooser:
         self._gather = self._first.control.gather("auto")
         self._local_steps = self._surveyed = self._in_step = False
         self._stepped: set[Loop] = set()
-        self._times: list[float] = []
-        self._loading, self._loaded_at = LoadingClock(self._comm.now), []
-        self._batches: list[Counter[int]] = []  # what the loaders had given after each timed step
-        self._stop_loading = self._loading.start() if self.pending else Patch()
+        self._timer = StepTimer([loop.comm for loop in loops])
+        self._timed_since = 0
+        self._stop_loading = self._timer.loading.start() if self.pending else Patch()
         self._first.stops.append(self._stop_loading)
-        self._began = self._busy()
+        self._timer.begin()
         self._links: Sequence[float] | None = None  # the bytes that were timed, and the times
         self._kind: Kind | None = None
         self._following: Following | None = None
-        self._clock, self._shown = StepClock(), []
+        self._shown: list[int] = []
         self._drift = DriftMeter(max(loops, key=lambda loop: len(loop.flat.params_P)))
         self._left = not self.pending
 
@@ -109,11 +104,12 @@ class Chooser:
             self._links = state["links"] or None if size == self._comm.size else None
             self._shown = list(state["shown"])
             self._drift.restart(steps)
-            self._clock.restart(steps)
+            self._restart_timer(steps)
 
     def shown(self) -> None:
         """See `Choosing`."""
-        self._clock.pause()
+        if self._following is not None:
+            self._timer.pause()
         if self._following is not None and self._first.steps not in self._shown[-1:]:
             self._shown.append(self._first.steps)
 
@@ -122,7 +118,8 @@ class Chooser:
         skipped = self._surveyed and not self._stepped
         if self.pending and (skipped or not self._in_step):
             self._first.wait_for_device()
-            self._began, self._in_step, self._surveyed = self._busy(), True, False
+            self._timer.begin()
+            self._in_step, self._surveyed = True, False
 
     def before_step(self) -> None:
         """See `Choosing`."""
@@ -134,7 +131,7 @@ class Chooser:
         if not self.pending or self._local_steps or self._surveyed:
             return
         self._first.wait_for_device()
-        self._surveyed, seconds = True, self._busy() - self._began
+        self._surveyed, seconds = True, self._timer.elapsed()
         # Twice the time: one quick step shouldn't rule exact training out.
         with self._first.aside():
             if survey := self._survey(2 * seconds):
@@ -145,7 +142,7 @@ class Chooser:
                     self._auto if self._local_steps else build_method(best.method, best.settings)
                 )
                 self._switch(method, keep_model=self._local_steps and spare_bytes > 8)
-        self._began = self._busy() - seconds
+        self._timer.begin(ago=seconds)
 
     def after_step(self, loop: Loop) -> None:
         """See `Choosing`."""
@@ -155,24 +152,21 @@ class Chooser:
             if whole:
                 self._stepped = set()
                 self._drift.after_step()
-                self._clock.tick(self._busy(), waited(self._loops))
+                self._timer.end()
             if not self._first.in_rounds:
                 self.after_round()
             return
         if not (self.pending and whole):
             return
         self._first.wait_for_device()
-        self._times.append((now := self._busy()) - self._began)
-        self._loaded_at.append(self._loading.steady)
-        self._batches.append(self._loading.batches.copy())
-        self._began, self._in_step, self._surveyed, self._stepped = now, False, False, set()
-        if len(self._times) < TIMED_STEPS:
+        self._timer.end()
+        self._in_step, self._surveyed, self._stepped = False, False, set()
+        if len(self._timer.seconds) < TIMED_STEPS:
             return
-        # The median of the last five ignores up to four slow steps of warm-up.
-        loading = (self._loaded_at[-1] - self._loaded_at[-6]) / 5
         self._stop_loading()
         with self._first.aside():
-            if survey := self._survey(statistics.median(self._times[-5:]) + loading):
+            # The median of the last five ignores up to four slow steps of warm-up.
+            if survey := self._survey(self._timer.median(5)):
                 self._choose(*survey)
 
     def leave(self) -> None:
@@ -189,7 +183,7 @@ class Chooser:
             return
         change = self._drift.read() if self._watches_drift(0) else []
         self._drift.restart(steps)
-        times = self._clock.read(steps)
+        times = self._read_timer(steps)
         own = Report(max(counts) == steps, *times, self._shown, self._length(), change)
         reports, self._shown = [Report(*each) for each in self._gather.share(list(own))], []
         if len(reports) < self._comm.size or not all(each.aligned for each in reports):
@@ -206,8 +200,19 @@ class Chooser:
             self._say_if_too_long(following, drifted)
         following.plan_review(self._first.method, steps)
         if own.step:
-            self._clock.restart(steps)
-        self._clock.pause()
+            self._restart_timer(steps)
+        self._timer.pause()
+
+    def _restart_timer(self, steps: int) -> None:
+        self._timer.clear()
+        self._timed_since = steps
+
+    def _read_timer(self, steps: int) -> tuple[float, float]:
+        """The `step` and `waited` of a `Report`. These steps haven't waited for an accelerator."""
+        count = steps - self._timed_since
+        if count < LEAST_STEPS or not self._timer.seconds:
+            return 0.0, 0.0
+        return max(self._timer.mean(), 1e-9), self._timer.waited / count
 
     def _watches_drift(self, before: int) -> bool:
         """Whether the next review is at most so many steps away, and is to judge the drift. How far
@@ -313,7 +318,7 @@ class Chooser:
 
     def _give_up(self) -> None:
         pending, self.pending, self._following = self.pending, False, None
-        if pending and self._times:
+        if pending and self._timer.seconds:
             how = "averages the models" if self._local_steps else "averages the gradients"
             self._say(f"auto {how}: a rank's loop ended before {TIMED_STEPS} steps were timed")
 
@@ -333,7 +338,7 @@ class Chooser:
         self._following = Following(shown_since=steps, known=list(situation.shown_every))
         self._following.expect(advice.situation, advice.best, changed=True)
         self._following.plan_review(self._first.method, steps)
-        self._clock.restart(steps)
+        self._restart_timer(steps)
         self._drift.restart(steps)
         self._say(text)
         self._first.cautions.begin(self._first.model)
@@ -403,7 +408,8 @@ class Chooser:
         periods, rate = ((), 0.0) if following is None else following.asked
         # A Trainer tells its length, and ends the method before it evaluates and saves. Other
         # scripts around DDP save while the method is at work.
-        length, at_end = max(lengths), first.inside_ddp and (self.by_rounds or not first.length)
+        length = max(lengths)
+        at_end = first.inside_ddp and (self.by_rounds or not first.length.told)
         situation = Situation(
             step_times=tuple(max(step_time, 1e-9) for step_time in times),
             num_params=numel,
@@ -427,18 +433,11 @@ class Chooser:
     def _length(self) -> int:
         """Steps of the whole training; 0 if unknown."""
         first = self._first
-        if known := self._auto.steps or first.length:
+        if known := self._auto.steps or first.length.told:
             return known
         if self._following is not None:
             return self._following.length if self._following.length >= first.steps else 0
-        if len(self._times) < TIMED_STEPS:
-            return 0
-        return scheduled_steps(first, epoch_steps(self._batches), probe=True)
-
-    def _busy(self) -> float:
-        """A clock that stands still while this rank waits for other ranks, or for a loader during
-        the first steps."""
-        return self._comm.now() - waited(self._loops) - self._loading.total
+        return first.length.scheduled() if len(self._timer.seconds) >= TIMED_STEPS else 0
 
     def _say(self, text: str) -> None:
         self._first.say(text)

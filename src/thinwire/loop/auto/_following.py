@@ -19,7 +19,7 @@ from thinwire.loop.auto._drift import Drift, drift_of
 from thinwire.methods import Method
 from thinwire.planner.rule import Option, Situation
 
-_LEAST_STEPS, _LEAST_SECONDS, _LATENCIES = 16, 2.0, 50
+LEAST_STEPS, _LEAST_SECONDS, _LATENCIES = 16, 2.0, 50
 """Between two reviews. A review takes half an all-reduce's latency, and so 1 % of the time."""
 
 _WORTH = 10.0
@@ -102,7 +102,7 @@ class Following:
 
     review: int = 0
     reviewed: int = 0
-    stride: int = _LEAST_STEPS
+    stride: int = LEAST_STEPS
     length: int = 0
     step_times: list[float] = field(default_factory=list)
     step_time: float = 0.0
@@ -140,7 +140,7 @@ class Following:
         seconds = max(_LEAST_SECONDS, _LATENCIES * at.latency)
         # Times that keep changing are noise, and following them gains nothing.
         patience = 2 ** min(max(self.changes - 2, 0), 6)
-        self.stride = patience * max(_LEAST_STEPS, math.ceil(seconds / option.step_time))
+        self.stride = patience * max(LEAST_STEPS, math.ceil(seconds / option.step_time))
 
     def plan_review(self, method: Method, steps: int) -> None:
         """Set the next review: where a round ends, or where `streaming` has merged a fragment."""
@@ -246,41 +246,6 @@ class Following:
         """Whether these `shown_fields` differ from what the rule was told."""
         (periods, rate), (asked, then) = fields, self.asked
         return periods != asked or not then / 1.5 <= rate <= 1.5 * then
-
-
-class StepClock:
-    """Times a rank's steps between two reviews, without waiting for an accelerator."""
-
-    def __init__(self) -> None:
-        self._last: tuple[float, float] | None = None
-        self._busy: list[float] = []
-        self._waited, self._first = 0.0, 0
-
-    def tick(self, busy: float, waited: float) -> None:
-        """A step has ended, at these readings of the clocks."""
-        if self._last is not None:
-            self._busy.append(busy - self._last[0])
-            self._waited += waited - self._last[1]
-        self._last = busy, waited
-
-    def pause(self) -> None:
-        """Leave out the time until the next step's end."""
-        self._last = None
-
-    def restart(self, steps: int) -> None:
-        """Forget all times; so many steps of the plan are done."""
-        self._last, self._busy, self._waited, self._first = None, [], 0.0, steps
-
-    def read(self, steps: int) -> tuple[float, float]:
-        """The `step` and `waited` of a `Report`.
-
-        A mean, because a loader's workers deliver in bursts. It leaves out the rare long pauses in
-        which a script does something else."""
-        if steps - self._first < _LEAST_STEPS or not self._busy:
-            return 0.0, 0.0
-        longest = 10 * statistics.median(self._busy)
-        usual = [seconds for seconds in self._busy if seconds <= longest] or self._busy
-        return max(statistics.fmean(usual), 1e-9), self._waited / (steps - self._first)
 
 
 def following_from(state: Mapping[str, Any]) -> Following:

@@ -43,6 +43,8 @@ from thinwire._base.torch_internals import keep_versions, mark_stepped
 from thinwire.errors import InputError, ThinwireError
 from thinwire.loop.core._body import LoopBody, ServedBody
 from thinwire.loop.core._control import Control, LoopComm, disconnect
+from thinwire.loop.core._global_step import GlobalStep
+from thinwire.loop.core._length import TrainingLength
 from thinwire.loop.core._losses import watch_losses
 from thinwire.loop.core._model_hooks import add_forward_pre_hook
 from thinwire.loop.core._optimizer import OptimizerPatch
@@ -162,11 +164,10 @@ class Loop:
         cautions: warns of settings that harm the training.
         journal: takes the lines of the record and the progress display; None without either.
         servers: the byte meters of the parameter servers that run in this process.
-        stride: global steps that the next local step counts for. With steps by speed,
-            `tw.rounds()` sets it, and it is None between two rounds.
+        global_step: counts the steps, also where they go by speed.
         lead: how many more steps this rank's script has been dealt than the slowest rank's.
         passes: training forward passes so far, where they are watched.
-        length: steps of the whole training; 0 if unknown.
+        length: knows the steps of the whole training, as far as they can be known.
         samples: the size of this rank's data set, if the script has given it.
         inside_ddp: whether a hook has muted a DistributedDataParallel around the model.
         before_step: called first in `optimizer.step()` and in an early exchange.
@@ -200,8 +201,8 @@ class Loop:
         self.cautions = Cautions(method, comm.rank, comm.size)
         self.journal: Journal | None = None
         self.servers: list[Meter] = []
-        self.stride = None if method.paced else 1
-        self.length = self.passes = self.lead = 0
+        self.length = TrainingLength(optimizer, comm.size, lambda: self.steps)
+        self.passes = self.lead = 0
         self.samples: int | None = None
         self.inside_ddp = False
 
@@ -233,6 +234,7 @@ class Loop:
             self._overlap = Overlap(model, flat, comm, rules.accumulate, method.exact)
         self.body = LoopBody(model, flat, self._plan, comm, self._optimizer_patch, self._overlap)
         self.runner = Runner(method, self.body)
+        self.global_step = GlobalStep(lambda: self.runner, self.body, method.paced)
         self._first_batches = FirstBatchCheck(comm, method.traits.lockstep)
         self.join: AbstractJoin | None = None
         self._cost = ForwardCost(comm, self._overlap) if isinstance(comm, RemoteComm) else None
@@ -253,7 +255,7 @@ class Loop:
     @property
     def steps(self) -> int:
         """Steps done."""
-        return self.runner.steps
+        return self.global_step.done
 
     @property
     def in_rounds(self) -> bool:
@@ -352,7 +354,7 @@ class Loop:
     ) -> None:
         """Learn the training's length, whether it can go by speed, and when it needs one model on
         all ranks (see `Choosing`)."""
-        self.length = int(steps) if 0 < steps < float("inf") else 0
+        self.length.tell(steps)
         if self.fitting is not None:
             self.fitting.fit(self)
         self.cautions.length(steps)
@@ -378,8 +380,11 @@ class Loop:
     def switch(self, method: Method, rules: GradientRules) -> None:
         """Continue by another synchronous method that works at the step. All ranks call."""
         self.method, self._rules = method, rules
-        self.stride = None if self.in_rounds else 1
-        self.cautions.follow(method, guessed=self.chooser is not None and not self.length)
+        if self.in_rounds:
+            self.global_step.wait_for_round()
+        else:
+            self.global_step.count_each()
+        self.cautions.follow(method, guessed=self.chooser is not None and not self.length.told)
         self.body.after_exchange = self._in_lockstep if method.traits.lockstep else []
         self.decisions.follow(method)
         self.runner.switch(method)
@@ -410,6 +415,8 @@ class Loop:
         self.stops += [self._optimizer_patch.end, watch_samplers(self._training)]
         if several or self._overlap is not None:
             self._watch_forward()
+        if several:
+            self.stops.append(self.length.watch_loaders())
         if self.method.takes_loss:
             self.stops.append(watch_losses(self._add_loss))
         if self._cost is not None:
@@ -523,7 +530,7 @@ class Loop:
         for call in self.before_step:
             call()
         self._check_alive()
-        if self.stride is None:
+        if self.global_step.stride is None:
             refuse_outside_rounds(self.method)
         self.follow_changes()
         self.choose()
@@ -548,7 +555,7 @@ class Loop:
     def _run_step(self, request: Request) -> None:
         """Run a step of the script's loop, whose gradient is in the flat vector. Blocks."""
         self._first_batches.step()
-        self.body.place = self.body.place._replace(step=self.steps + (self.stride or 0))
+        self.global_step.begin_step()
         if self._loss is not None:
             self.body.see({"loss": self._loss})
             # A simulation compares methods, which must all have the same kind of loss.
@@ -568,9 +575,10 @@ class Loop:
 
     def _count_step(self) -> None:
         self.flat.settle()
-        self.runner.steps += self.stride or 0
+        self.global_step.end_step()
+        self.length.after_step()
         if self.journal is not None:
-            self.journal.stepped(self.steps, self.stride or 0)
+            self.journal.stepped(self.steps, self.global_step.stride or 0)
         for call in self.after_step:
             call()
         if self.chooser is not None:
@@ -688,7 +696,8 @@ class Loop:
 
     def unfreeze(self) -> None:
         """Take in parameters that have become trainable. All ranks call, at the same step."""
-        if not can_unfreeze(self.method, between_rounds=self.stride is None or self.body.in_step):
+        between_rounds = self.global_step.stride is None or self.body.in_step
+        if not can_unfreeze(self.method, between_rounds=between_rounds):
             refuse_unfreezing(self.method, self._how_to_begin_again())
         if self.comm.size > 1 and (created := self._changes.created()):
             equalize(self.control, created)  # each rank has drawn their values by itself
@@ -735,7 +744,7 @@ class Loop:
 
     def _run_to_end(self) -> None:
         own_steps = self.steps
-        if self.in_rounds and self.stride is not None:
+        if self.in_rounds and self.global_step.stride is not None:
             raise InputError(
                 "the training ended inside a round: break out of tw.rounds() only between two "
                 "rounds"
@@ -797,7 +806,7 @@ class Loop:
     def _empty_step(self, request: Request) -> None:
         self.flat.clear_grad()
         self._advance_step(request)
-        self.runner.steps += 1
+        self.global_step.jump_to(self.steps + 1)
 
     def close(self, error: BaseException | None) -> None:
         """Make model and optimizer ordinary again and leave the run: with a goodbye, or telling

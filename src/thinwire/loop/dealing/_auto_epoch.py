@@ -100,7 +100,7 @@ class EpochsByRounds(AbstractEpochs):
         assert rounds is not None
         training.set_in_step(False)
         for loop in training.loops:
-            loop.stride = None
+            loop.global_step.wait_for_round()
         rounds.begin(count - 1, partial(self.dealer.request, row, self._passes))
         self._num_dealt = 0
         while self._num_dealt < count - 1 and not pacer.objected:
@@ -111,7 +111,7 @@ class EpochsByRounds(AbstractEpochs):
             rounds.end_row()
             self._num_dealt += 1
         for loop in training.loops:
-            loop.runner.steps = first + self._num_dealt
+            loop.global_step.jump_to(first + self._num_dealt)
         rounds.leave()
         training.set_in_step(True)
         for loop in training.loops:

@@ -71,7 +71,7 @@ class AbstractEpochs(ABC):
         self._is_watched = False
         self._schedule = Schedule(training.loops)
         self.dealer = Dealer(loader, comm.rank, comm.size)
-        training.steps_an_epoch = self.length / passes
+        training.has_epochs = True
 
     def batches(self, own: Generator[Any, None, None], given: int, entered: int) -> Iterator[Any]:
         """Yield this rank's further batches of a pass, or leave them to `own`.
@@ -272,7 +272,7 @@ class EpochsOnDemand(AbstractEpochs):
                 # Only a rank's last step reaches the end, whose weights another rank may ask for.
                 done = first + (min(ahead + 1, count - 1) if steps.num_held else count)
                 for loop in self._training.loops:
-                    loop.stride = done - loop.steps
+                    loop.global_step.count_to(done)
                 yield from self._dealt_step(row, ahead * self._comm.size + column, steps.num_held)
                 self._set_steps(done)  # also if the script has skipped the step
                 steps.even |= bool(self._late_obstacle())
@@ -283,13 +283,14 @@ class EpochsOnDemand(AbstractEpochs):
 
     def _repeat(self, number: int) -> Iterator[Any]:
         for loop in self._training.loops:
-            loop.stride = 0
+            loop.global_step.count_to(loop.steps)
         yield from super()._repeat(number)
         self._set_steps(self._loop.steps)
 
     def _set_steps(self, steps: int) -> None:
         for loop in self._training.loops:
-            loop.runner.steps, loop.stride = steps, 1
+            loop.global_step.jump_to(steps)
+            loop.global_step.count_each()
 
     def _give_up(self) -> None:
         training = self._training

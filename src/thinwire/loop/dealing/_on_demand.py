@@ -18,7 +18,6 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from thinwire.loop.core._loop import Loop
-from thinwire.methods.meetings import Place
 from thinwire.runtime.control import packed, unpacked
 from thinwire.wire.base import ANY, Comm
 
@@ -144,8 +143,7 @@ class OnDemand:
         self._held = deque([self._comm.rank])
         load(self._comm.rank)
         for loop in self._loops:
-            length = loop.length or loop.body.place.length
-            loop.body.place = Place(loop.steps, stride=0, length=length)
+            loop.global_step.begin_stretch(0, loop.length.told)
 
     def columns(self) -> Iterator[int]:
         """This rank's steps in the present row. Take each before the next. May block."""
@@ -165,8 +163,8 @@ class OnDemand:
     def leave(self) -> None:
         """Let each further step count once."""
         for loop in self._loops:
-            loop.stride = 1
-            loop.body.place = Place(loop.steps, length=loop.body.place.length)
+            loop.global_step.count_each()
+            loop.global_step.end_stretch()
 
     def _step_time(self) -> float:
         """With the commits, but without a single stall, which mustn't cost the rank its stretch."""

@@ -8,7 +8,6 @@ from functools import partial
 
 from thinwire._base.advice import method_words
 from thinwire._base.observing import tell
-from thinwire.loop.auto._length import scheduled_steps
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.dealing._by_rounds import ByRounds
 from thinwire.loop.dealing._on_demand import OnDemand
@@ -45,7 +44,7 @@ class Training:
         has_dealt: whether one has been.
         busy: whether one is being dealt.
         left_early: whether some rank has left a pass that was dealt.
-        steps_an_epoch: under DDP; 0 if unknown.
+        has_epochs: whether the loop runs through a loader whose batches could be dealt.
         taken: each loop's steps on this rank.
         updates: those of the first loop that no GradScaler has skipped.
         interrupt: called with the reason where the script can't go on with a round by speed.
@@ -56,7 +55,7 @@ class Training:
         first = loops[0]
         self.loops = loops
         self.refused = self.has_dealt = self.busy = self.left_early = False
-        self.steps_an_epoch = 0.0
+        self.has_epochs = False
         self.taken: Counter[Loop] = Counter()
         self.updates = 0
         self.interrupt: Callable[[str], None] = lambda _: None
@@ -93,7 +92,7 @@ class Training:
     def set_in_step(self, in_step: bool) -> None:
         """Say whether all ranks pass the same step numbers."""
         for loop in self.loops:
-            loop.body.in_step, loop.stride = in_step, 1
+            loop.global_step.set_in_step(in_step)
 
     def stop_dealing(self, reason: str) -> None:
         """An obstacle has shown after the ranks' own counts of steps have drifted apart."""
@@ -136,9 +135,9 @@ class Training:
             return
         self._tell_of_leaving()
         if self.updates == 1 + WATCHED:
-            length = scheduled_steps(loop, self.steps_an_epoch, probe=True)
+            length = loop.length.scheduled(by_epochs=self.has_epochs)
             for each in self.loops:
-                each.body.place = each.body.place._replace(length=length)
+                each.global_step.tell_length(length)
         if self.updates == 2 + WATCHED and not (self.has_dealt or loop.comm.rank):
             tell_of_equal_steps(loop.method, self.obstacle)
         if not self.busy and loop.steps % _LEAD == 0:

@@ -36,8 +36,8 @@ from thinwire.compress.warmup import num_warmed
 from thinwire.errors import InputError, NonFiniteError, ThinwireError
 from thinwire.loop import public
 from thinwire.loop.auto._bare import facts_of
-from thinwire.loop.auto._length import LengthWatch
 from thinwire.loop.core._control import Control, LoopComm, connect_ranks, disconnect
+from thinwire.loop.core._length import TrainingLength
 from thinwire.loop.core._losses import scalers
 from thinwire.loop.core._model_hooks import add_forward_pre_hook
 from thinwire.loop.core._steps import check_scales
@@ -404,9 +404,10 @@ class DDPHook(AbstractHook):
             facts = facts_of(self.model, optimizers, self.comm.size)
             self.cautions.facts = replace(facts, on_buckets=bool(self.bare_name))
             self.cautions.optimizers(optimizers)
-            watch = LengthWatch(optimizers[0], self.comm, self.cautions.length)
-            self.undo.callback(watch.stop)
-            self.undo.callback(optimizers[0].register_step_post_hook(watch.after_step).remove)
+            length = TrainingLength(optimizers[0], self.comm.size)
+            length.on_found = self.cautions.length
+            self.undo.callback(length.watch_loaders())
+            self.undo.callback(optimizers[0].register_step_post_hook(length.after_step).remove)
 
     def _adopt(self, saved: str, size: int, steps: int, state: Mapping[str, Any] | None) -> None:
         method = method_from_repr(saved, [type(self.method)])

@@ -34,7 +34,9 @@ def holds_shared_model(loop: Loop) -> bool:
     method = loop.method
     if loop.comm.size == 1 or method.traits.lockstep or not loop.steps:
         return True
-    between_rounds = loop.stride is None or not (loop.in_rounds or loop.steps % method.period)
+    between_rounds = loop.global_step.stride is None or not (
+        loop.in_rounds or loop.steps % method.period
+    )
     return between_rounds and method.agrees_after_rounds
 
 

@@ -138,7 +138,9 @@ class Sharing:
         if self.loop.body.in_step:
             return True
         method = self.loop.method
-        return method.traits.synchronous and (not method.paced or self.loop.stride is None)
+        return method.traits.synchronous and (
+            not method.paced or self.loop.global_step.stride is None
+        )
 
     def _gradient_versions(self) -> list[Any]:
         """Changes with each backward pass."""

@@ -1,12 +1,9 @@
-"""The length of a plain loop, as far as its schedulers and its loader tell it."""
+"""Finds a script's learning-rate schedulers, and reads how long each one is."""
 
 from __future__ import annotations
 
 import copy
-import statistics
-from collections import Counter
 from collections.abc import Callable, Sequence
-from itertools import pairwise
 from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any
 
@@ -14,97 +11,21 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR
 
 from thinwire._base.torch_internals import inner_schedulers
-from thinwire.loop.core._loop import Loop
-from thinwire.loop.data._timing import LoadingClock
-from thinwire.loop.hooks._wrappers import alive
-from thinwire.loop.pacing import schedulers_of
-from thinwire.wire.base import Comm
+from thinwire.loop.hooks._wrappers import alive, unwrapped
 
 _LONGEST = 1 << 24
 
-_WATCHED = 4
-"""Steps after which a scheduler shows whether it counts steps or epochs."""
 
-
-class LengthWatch:
-    """Finds a script's length in its first steps, so that a warning needn't wait for its end.
-
-    Args:
-        optimizer: the script's optimizer.
-        comm: this rank's endpoint.
-        on_length: called once with the steps of the whole training; 0 if unknown.
-
-    Attributes:
-        stop: ends the watch.
-    """
-
-    def __init__(self, optimizer: Optimizer, comm: Comm, on_length: Callable[[int], None]):
-        self.optimizer = optimizer
-        self.comm = comm
-        self.steps = 0
-        self._on_length = on_length
-        self._is_new = False
-        self._loading = LoadingClock(float)  # it only counts, so its clock stays at 0
-        self._batches: list[Counter[int]] = []
-        self.stop = self._loading.start()
-
-    def after_step(self, *_: Any) -> None:
-        """The optimizer has stepped."""
-        if self.steps == _WATCHED:
-            return
-        self.steps += 1
-        self._batches.append(self._loading.batches.copy())
-        if self.steps == 1:
-            # The count of a resumed scheduler doesn't show whether it is of steps or of epochs.
-            self._is_new = any(each.last_epoch <= 1 for each, _ in schedulers_of([self]))
-        elif self.steps == _WATCHED:
-            self.stop()
-            epoch = epoch_steps(self._batches)
-            self._on_length(scheduled_steps(self, epoch, probe=True) if self._is_new else 0)
-
-
-def epoch_steps(batches: Sequence[Counter[int]]) -> float:
-    """The steps of a pass over the loader that has fed the last steps; 0 if unknown.
-
-    Args:
-        batches: `LoadingClock.batches` after each of two or more steps.
-    """
-    # Lengths whose batches came in each of the last steps; a test set's came all at once.
-    steady = [n for n in batches[-1] if n and batches[-1][n] > batches[-2][n]]
-    if len(steady) != 1:
-        return 0.0
-    counts = [each[steady[0]] for each in batches]
-    return steady[0] / max(statistics.median(b - a for a, b in pairwise(counts)), 1)
-
-
-def least_steps(loops: Sequence[Loop]) -> int:
-    """The least length that the schedulers allow before the first step, when they may count steps
-    or epochs; 0 if they don't say."""
-    lengths = (schedule_length(scheduler, probe=True) for scheduler, _ in schedulers_of(loops))
-    length = max(lengths, default=0)
-    if length and alive("accelerate.scheduler", "AcceleratedScheduler", loops[0].optimizer):
-        return length // loops[0].comm.size  # Accelerate steps it once for each rank
-    return length
-
-
-def scheduled_steps(loop: Loop | LengthWatch, epoch: float = 0.0, *, probe: bool = False) -> int:
-    """The training's length as the loop's schedulers know it; 0 if they don't.
-
-    Args:
-        loop: after its first steps.
-        epoch: the steps of a pass over the loader, for schedulers that count epochs; 0 if unknown.
-        probe: call a `LambdaLR`'s function to find where it stops falling, which may be too early.
-    """
-    steps = 0.0
-    for scheduler, _ in schedulers_of([loop]):
-        end, size = schedule_length(scheduler, probe=probe), loop.comm.size
-        if loop.steps > 2 and scheduler.last_epoch in (size * (loop.steps - 1), size * loop.steps):
-            steps = max(steps, end / size)  # Accelerate steps it once for each rank
-        elif scheduler.last_epoch >= loop.steps - 2:
-            steps = max(steps, end)
-        elif epoch and abs(scheduler.last_epoch - loop.steps // epoch) <= 1:
-            steps = max(steps, end * epoch)
-    return int(steps) if steps > loop.steps else 0
+def schedulers_for(optimizers: Sequence[Optimizer]) -> list[Any]:
+    """The schedulers of these optimizers, without those that another one steps."""
+    found = alive("torch.optim.lr_scheduler", "LRScheduler", optimizers[0])
+    inner = {id(each) for outer in found for each in inner_schedulers(outer)}
+    own = {id(optimizer) for optimizer in optimizers}
+    return [
+        each
+        for each in found
+        if id(each) not in inner and id(unwrapped(vars(each).get("optimizer"))) in own
+    ]
 
 
 def schedule_length(scheduler: Any, *, probe: bool, final: bool = False) -> int:
@@ -112,7 +33,8 @@ def schedule_length(scheduler: Any, *, probe: bool, final: bool = False) -> int:
 
     Args:
         scheduler: A scheduler of torch or transformers.
-        probe: See `scheduled_steps`.
+        probe: Whether to call a `LambdaLR`'s function to find where it stops falling, which may be
+            too early.
         final: Whether the caller ends the training there. A script may train on at a low rate, or
             begin another cycle. So unless the scheduler names its length, the rate must stay at 0.
     """

@@ -1,0 +1,96 @@
+"""The time that a rank needs for a step, without its waits for other ranks."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Sequence
+
+from thinwire.loop.data._timing import LoadingClock
+from thinwire.wire.base import Comm
+
+_RARE_PAUSE = 10
+"""A step that takes so many times the median holds something else that the script has done."""
+
+
+class StepTimer:
+    """Times the steps of one rank. It never waits for an accelerator: its caller does, if it must.
+
+    The end of a step is the beginning of the next, unless `begin` or `pause` says otherwise.
+
+    Args:
+        comms: the rank's endpoints, one for each optimizer.
+
+    Attributes:
+        loading: keeps the waits for a loader apart, for as long as it is started.
+        seconds: the time of each step, without the waits.
+        waited: the seconds in which those steps have waited for other ranks.
+    """
+
+    def __init__(self, comms: Sequence[Comm]):
+        self._comms = comms
+        self.loading = LoadingClock(comms[0].now)
+        self.seconds: list[float] = []
+        self.waited = 0.0
+        self._loaded: list[float] = []
+        self._began: float | None = None
+        self._waited_before = 0.0
+        self._loaded_before = 0.0
+
+    def begin(self, ago: float = 0.0) -> None:
+        """A step began so many seconds ago. What was loaded since the last one counts for it."""
+        if self._began is None:
+            self._loaded_before = self.loading.steady
+        self._began = self._busy() - ago
+        self._waited_before = self._all_waits()
+
+    def elapsed(self) -> float:
+        """The seconds of the step under way; 0 in a pause."""
+        return 0.0 if self._began is None else self._busy() - self._began
+
+    def end(self) -> None:
+        """A step has ended."""
+        now = self._busy()
+        waits = self._all_waits()
+        if self._began is not None:
+            self.seconds.append(now - self._began)
+            self._loaded.append(self.loading.steady - self._loaded_before)
+            self.waited += waits - self._waited_before
+        self._began = now
+        self._waited_before = waits
+        self._loaded_before = self.loading.steady
+
+    def pause(self) -> None:
+        """Leave out the time until the next `begin` or `end`."""
+        self._began = None
+
+    def drop_last(self) -> None:
+        """The last step was none, since the script has skipped it."""
+        del self.seconds[-1:]
+        del self._loaded[-1:]
+
+    def clear(self) -> None:
+        """Forget all times, and pause."""
+        self.seconds = []
+        self._loaded = []
+        self.waited = 0.0
+        self.pause()
+
+    def median(self, last: int = 0) -> float:
+        """The usual time of the `last` steps, or of all. It has the mean of the waits for a loader,
+        whose workers deliver in bursts."""
+        return statistics.median(self.seconds[-last:]) + statistics.fmean(self._loaded[-last:])
+
+    def mean(self) -> float:
+        """The mean time, without rare long pauses. It suits steps that include their loading."""
+        longest = _RARE_PAUSE * statistics.median(self.seconds)
+        usual = [seconds for seconds in self.seconds if seconds <= longest]
+        return statistics.fmean(usual or self.seconds)
+
+    def _busy(self) -> float:
+        """A clock that stands still while this rank waits for other ranks or for a loader."""
+        return self._comms[0].now() - self._all_waits() - self.loading.total
+
+    def _all_waits(self) -> float:
+        if self._comms[0].simulated:  # each gives a copy of the process's one meter
+            return self._comms[0].meter.waited
+        return sum({id(comm.meter): comm.meter.waited for comm in self._comms}.values())
