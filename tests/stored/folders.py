@@ -906,6 +906,12 @@ def draw_lesions() -> None:
     Path("data/labels.csv").write_text("\n".join(rows))
 
 
+def draw_lesions_without_boxes() -> None:
+    draw_lesions()
+    rows = [row.split(",")[:3] for row in Path("data/labels.csv").read_text().split()]
+    Path("data/labels.csv").write_text("\n".join(map(",".join, rows)))
+
+
 def skin(resume: bool):
     """What a finished ensemble predicts, and a fine-tuning that is stopped in its second epoch."""
     from thinwire.skin.model import load_model
@@ -951,9 +957,7 @@ def skin_models(resume: bool):
     kinds, ends = {"plain": {}, "private": {"epsilon": 50}}, {}
     with private_state():
         if not resume:
-            draw_lesions()
-            rows = [row.split(",")[:3] for row in Path("data/labels.csv").read_text().split()]
-            Path("data/labels.csv").write_text("\n".join(map(",".join, rows)))
+            draw_lesions_without_boxes()
             members = members_of(None, [f"{tiny_transformer()}@32"])
             for name, privacy in kinds.items():
                 train(read_images("data"), Path(name), members, **privacy)
@@ -966,11 +970,35 @@ def skin_models(resume: bool):
     return ends
 
 
+def skin_hidden_heads(resume: bool):
+    """What a model predicts whose two heads have a hidden layer. So few images get one only if the
+    choice is forced."""
+    from thinwire.skin.model import load_model
+    from thinwire.skin.settings import members_of
+    from thinwire.skin.training import train
+    from thinwire.vision import read_images
+
+    with private_state():
+        if not resume:
+            draw_lesions_without_boxes()
+            members = members_of(None, [f"{tiny_transformer()}@{size}" for size in (32, 48)])
+            with (
+                patch.multiple("thinwire.skin._central", _MIN_IMAGES=0, _is_better=lambda *_: True),
+                patch("thinwire.skin._hidden_layer._UNITS", 8),  # for a small archive
+            ):
+                assert train(read_images("data"), Path("model"), members)["hidden_layers"]
+            shutil.rmtree("dino")
+            for i in range(4, 60):
+                Path(f"data/{i}.png").unlink()
+        answers = load_model(Path("model")).predict([Path(f"data/{i}.png") for i in range(4)])
+        return [answer["probabilities"]["nevus"] for answer in answers]
+
+
 TRAININGS = (
     *(frameworks, streaming_keep, split, served_loop, served_trainer, auto, joiner_folder),
     own_copy,
     *(fed_simulation, findings, fed_deployed, fed_private, ledger, ledger_by_image),
-    *(skin, skin_models, pairing, manifest, both_rules, ranked_classes),
+    *(skin, skin_models, skin_hidden_heads, pairing, manifest, both_rules, ranked_classes),
 )
 
 

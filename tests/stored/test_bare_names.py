@@ -7,21 +7,25 @@ from pathlib import Path
 import pytest
 
 HERE = Path(__file__).parent
-ENDS = json.loads((HERE / "e0d119f4/bare_names.json").read_text())
+ENDS = {
+    version: json.loads((HERE / version / "bare_names.json").read_text())
+    for version in ("e0d119f4", "f455c40e")
+}
+"""The first gave a bare name its default settings, and the second those that suit the script."""
 
 
 @pytest.mark.distributed
-@pytest.mark.parametrize("method", ENDS)
+@pytest.mark.parametrize(("version", "method"), [(x, y) for x in ENDS for y in ENDS[x]])
 def test_a_loop_a_ddp_script_and_a_trainer_resume_as_released(
-    method, frameworks, tmp_path, monkeypatch
+    version, method, frameworks, tmp_path, monkeypatch
 ):
     monkeypatch.chdir(tmp_path)
     with monkeypatch.context() as importing:
         importing.syspath_prepend(HERE)
         folders, scripts = map(importlib.import_module, ("folders", "bare_names"))
-    folders.unpack(HERE / "e0d119f4/bare_names.tar.xz", tmp_path)
+    folders.unpack(HERE / version / "bare_names.tar.xz", tmp_path)
     ends = scripts.bare_names(True, [method])[method]
-    for script, then in ENDS[method].items():
+    for script, then in ENDS[version][method].items():
         now = ends[script]
         assert now["settings"].items() >= then["settings"].items(), script
         assert now["samples"] == then["samples"], script

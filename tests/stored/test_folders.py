@@ -103,6 +103,12 @@ def test_a_plain_and_a_private_skin_model_predict_the_same(resumed, version):
     assert now == close(then)
 
 
+def test_a_skin_model_with_hidden_heads_predicts_the_same(resumed):
+    now, then = resumed(folders.skin_hidden_heads, "f455c40e")
+    assert now == close(then)
+    assert json.loads(Path("model/skin.json").read_text())["format"] == 2  # 1 has linear heads
+
+
 @pytest.mark.distributed
 def test_a_checkpoint_of_auto_resumes_with_its_choice(resumed):
     now, then = resumed(folders.auto, "ddbe0dc0")
