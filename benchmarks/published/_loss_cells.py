@@ -19,6 +19,7 @@ from thinwire.loop.auto._bare import facts_of, is_bare
 from thinwire.methods import Method, build_method, load_method
 from thinwire.methods._fitting import fitted
 from thinwire.report.record import Eval, Line
+from thinwire.run._tasks.parts import with_parts
 from thinwire.run.experiment import Job, resolve_auto, run_virtual
 from thinwire.run.settings import TrainSettings
 from thinwire.seeds import seed_for
@@ -26,14 +27,21 @@ from thinwire.tasks._characters import Characters
 
 TASK = Characters()
 BATCH = 16
+FIXED_TIME = 0.1
+"""The part of a batch's time that doesn't follow its size, as with a GPU's kernel launches."""
 DDP_BATCHES = 1600
 """The length of the training whose final loss all must reach, in batches of all hosts together."""
 
 BASELINES = ("alone", "ddp", "powersgd")
 METHODS = (*BASELINES, "auto", "ashl", "adsp", "diloco", "lags", "gtopk", "odsgd", "saps")
 POWERSGD_RANK = 2
+PARTS = "+parts"
+"""Follows the name of a method that runs with `--parts auto`."""
+WITH_PARTS = tuple(name + PARTS for name in ("lags", "auto", "diloco", "saps", "gtopk", "odsgd"))
 
 COLUMNS = ("equal", "uneven", "straggler", "eight")
+UNEVEN_COLUMNS = ("uneven", "straggler")
+"""The columns whose hosts differ in speed. Only they have the rows of `WITH_PARTS`."""
 OPTIMIZERS = {"SGD": {"momentum": 0.9}, "AdamW": {"weight_decay": 0.01}}
 REAL = (("SGD", "uneven"), ("SGD", "equal"), ("SGD", "straggler"), ("AdamW", "uneven"))
 """The columns that are also run on real processes."""
@@ -51,6 +59,15 @@ class Cell(NamedTuple):
 
     def __str__(self) -> str:
         return "/".join(self)
+
+    @property
+    def name(self) -> str:
+        """The method, as `--method` takes it."""
+        return self.method.removesuffix(PARTS)
+
+    @property
+    def has_parts(self) -> bool:
+        return self.method.endswith(PARTS)
 
 
 class Trial(NamedTuple):
@@ -78,7 +95,16 @@ class Trial(NamedTuple):
 def all_cells() -> list[Cell]:
     """Those that are also run for real come first."""
     others = [(name, column) for column in COLUMNS for name in OPTIMIZERS]
-    return [Cell(*place, method) for place in dict.fromkeys([*REAL, *others]) for method in METHODS]
+    cells = []
+    for optimizer, column in dict.fromkeys([*REAL, *others]):
+        methods = (*METHODS, *WITH_PARTS) if column in UNEVEN_COLUMNS else METHODS
+        cells += [Cell(optimizer, column, method) for method in methods]
+    return cells
+
+
+def relative_time(size: float) -> float:
+    """The time of a batch over that of `BATCH` samples, from the same ratio of their sizes."""
+    return FIXED_TIME + (1 - FIXED_TIME) * size
 
 
 @functools.cache
@@ -115,7 +141,7 @@ def cluster_of(column: str) -> Cluster:
 
 def method_of(trial: Trial) -> Method:
     """The method with the settings that its bare name gets in the script."""
-    name = trial.cell.method
+    name = trial.cell.name
     if not is_bare(name, {}):
         return build_method(name, {"rank": POWERSGD_RANK} if name == "powersgd" else {})
     model = trial.first_model()
@@ -123,9 +149,23 @@ def method_of(trial: Trial) -> Method:
     return fitted(load_method(name), replace(facts, steps=trial.batches // trial.ranks))
 
 
+def with_fixed_time(job: Job) -> Job:
+    """The job on hosts that take `relative_time` for their batches.
+
+    The simulator's time is proportional to a batch's size. A host's size never changes there, so
+    another speed for each host gives the same times as the real runs' sleeps.
+    """
+    nodes = []
+    for node, share in zip(job.cluster.nodes, job.shares, strict=True):
+        size = share / BATCH
+        nodes.append(replace(node, flops=node.flops * size / relative_time(size)))
+    return replace(job, cluster=replace(job.cluster, nodes=tuple(nodes)))
+
+
 def simulate(trial: Trial) -> Row:
     """A trial's seconds and final held-out loss, as a task on the simulated cluster."""
-    optimizer, column, name = trial.cell
+    optimizer, column, _ = trial.cell
+    name = trial.cell.name
     train = TrainSettings(
         batch=BATCH,
         epochs=trial.batches * BATCH / TASK.num_train,
@@ -144,7 +184,10 @@ def simulate(trial: Trial) -> Row:
         train=train,
         seed=trial.seed,
     )
-    job = resolve_auto(job, TASK)
+    if trial.cell.has_parts:
+        job = with_fixed_time(resolve_auto(with_parts(job, "auto"), TASK))
+    else:
+        job = resolve_auto(job, TASK)
     lines: list[Line] = []
     try:
         with warnings.catch_warnings(action="ignore"):
@@ -156,5 +199,6 @@ def simulate(trial: Trial) -> Row:
         "seconds": round(end.time, 2),
         "loss": round(min(DIVERGED, loss), 5),
         "steps": list(end.own_steps),
+        "samples": [n * share for n, share in zip(end.own_steps, job.shares, strict=True)],
         "method": repr(job.method),
     }

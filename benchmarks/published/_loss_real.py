@@ -20,7 +20,17 @@ import torch
 
 from common._stored_rows import Row
 from common.netns import Lab
-from published._loss_cells import BASELINES, BATCH, DIVERGED, POWERSGD_RANK, TASK, Trial, cluster_of
+from published._loss_cells import (
+    BASELINES,
+    BATCH,
+    DIVERGED,
+    POWERSGD_RANK,
+    TASK,
+    Cell,
+    Trial,
+    cluster_of,
+    relative_time,
+)
 from thinwire.cluster.trace import Trace
 from thinwire.compress._native import kernels
 from thinwire.worker.batches import SampleStream
@@ -32,6 +42,7 @@ BURST = 3100
 """Two frames. The lab's usual bucket would let a third of this small model through in no time."""
 QUEUE = 0.5
 """Seconds. The usual queue has only ten frames at these rates."""
+STEADY = Trace(times=(0.0,), values=(1.0,))
 
 
 def import_for_ranks() -> None:
@@ -58,7 +69,7 @@ def run_real(trial: Trial, out: Path) -> Row:
     with Lab(trial.ranks, rates[0], rates, burst=BURST, queue=QUEUE) as lab:
         before = _cpu_seconds()
         ranks = [
-            FORK.Process(target=_become_rank, args=(trial.cell.method, lab, host, folder))
+            FORK.Process(target=_become_rank, args=(trial.cell, lab, host, folder))
             for host in range(trial.ranks)
         ]
         if not _run_all(ranks, timeout=120 + 0.3 * trial.batches):
@@ -73,6 +84,7 @@ def run_real(trial: Trial, out: Path) -> Row:
         "seconds": round(times[0]["seconds"], 2),
         "loss": round(min(DIVERGED, TASK.evaluate(model)[1]), 5),
         "steps": [len(rank["step_ends"]) for rank in times],
+        "samples": [rank["samples"] for rank in times],
         "sent": sent,
         "own_cores": round(own / wall, 2),
         "busy_cores": round(machine / wall, 2),
@@ -84,7 +96,6 @@ def _training(trial: Trial) -> Row:
     order = SampleStream(TASK.num_train, trial.seed).take(0, trial.batches * BATCH)
     # A DistributedSampler gives the ranks the samples in turn, and a task gives them in blocks.
     order = order.view(-1, trial.ranks, BATCH).transpose(1, 2).flatten()
-    steady = Trace(times=(0.0,), values=(1.0,))
     flops = 3 * BATCH * TASK.flops_per_sample
     return {
         "model": trial.first_model(),
@@ -93,13 +104,18 @@ def _training(trial: Trial) -> Row:
         "optimizer": trial.optimizer,
         "powersgd_rank": POWERSGD_RANK if trial.cell.method == "powersgd" else 0,
         "batch_ends": [
-            functools.partial((node.speed or steady).finish, work=flops / node.rate)
+            functools.partial(batch_end, node.speed or STEADY, flops / node.rate)
             for node in cluster_of(trial.cell.column).nodes
         ],
     }
 
 
-def _become_rank(method: str, lab: Lab, host: int, folder: Path) -> None:
+def batch_end(speed: Trace, seconds: float, start: float, num_samples: int) -> float:
+    """When a batch ends on a host that takes `seconds` for `BATCH` samples at full speed."""
+    return speed.finish(start, seconds * relative_time(num_samples / BATCH))
+
+
+def _become_rank(cell: Cell, lab: Lab, host: int, folder: Path) -> None:
     """Be `python SCRIPT` for a baseline, and else `thinwire run --method NAME SCRIPT`."""
     lab.enter(host)
     os.chdir(folder)
@@ -107,10 +123,11 @@ def _become_rank(method: str, lab: Lab, host: int, folder: Path) -> None:
     with open("output.txt", "ab") as output:
         os.dup2(output.fileno(), 1)
         os.dup2(output.fileno(), 2)
-    if method in BASELINES:
+    if cell.method in BASELINES:
         runpy.run_path(SCRIPT, run_name="__main__")
     else:
-        sys.argv = ["thinwire", "run", "--out", "out", "--method", method, SCRIPT]
+        parts = ["--parts", "auto"] if cell.has_parts else []
+        sys.argv = ["thinwire", "run", "--out", "out", "--method", cell.name, *parts, SCRIPT]
         runpy.run_module("thinwire", run_name="__main__")
 
 

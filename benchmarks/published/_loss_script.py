@@ -24,10 +24,11 @@ class SleepingGPU(nn.Module):
 
     Args:
         layers: the model.
-        batch_end: gives the time at which a batch ends from the time at which it begins.
+        batch_end: gives the time at which a batch ends, from the time at which it begins and its
+            number of samples.
     """
 
-    def __init__(self, layers: nn.Sequential, batch_end: Callable[[float], float]):
+    def __init__(self, layers: nn.Sequential, batch_end: Callable[[float, int], float]):
         super().__init__()
         self.layers = layers
         self.batch_end = batch_end
@@ -38,9 +39,9 @@ class SleepingGPU(nn.Module):
         return time.perf_counter() - self.origin
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        due = self.batch_end(self.now()) - self.overdue
+        due = self.batch_end(self.now(), len(x)) - self.overdue
         first, *others = self.layers
-        x = first(x)
+        x = first(x.flatten(0, 1))
         x.register_hook(self._end_backward)
         for layer in others:
             x = layer(x)
@@ -73,15 +74,17 @@ def main() -> None:
     dist.barrier()
     gpu.origin = time.perf_counter()
     step_ends = []
+    num_samples = 0
     for x, y in loader:
         optimizer.zero_grad()
-        F.cross_entropy(model(x.flatten(0, 1)), y.flatten()).backward()
+        F.cross_entropy(model(x), y.flatten()).backward()
         optimizer.step()
         schedule.step()
         step_ends.append(round(gpu.now(), 4))
+        num_samples += len(x)
     if rank == 0:
         torch.save(gpu.state_dict(), "model.pt")
-    times = {"seconds": gpu.now(), "step_ends": step_ends}
+    times = {"seconds": gpu.now(), "step_ends": step_ends, "samples": num_samples}
     Path(f"times-{rank}.json").write_text(json.dumps(times), encoding="utf-8")
     dist.destroy_process_group()
 

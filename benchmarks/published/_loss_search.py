@@ -137,7 +137,7 @@ class Search:
 
 
 def _tuned_as(cell: Cell) -> Cell:
-    """The uneven hosts stand for all columns of four. Only the losses of `ashl`, `adsp` and `auto`
-    depend on the hosts' speeds at all."""
+    """The uneven hosts stand for all columns of four. Only the losses of `ashl`, `adsp`, `auto`
+    and the rows with `--parts auto` depend on the hosts' speeds at all."""
     has_eight = cell.column == "eight" and cell.method != "alone"
     return cell if has_eight else cell._replace(column="uneven")

@@ -4,16 +4,30 @@ from __future__ import annotations
 
 import contextlib
 import re
+from collections.abc import Sequence
 from pathlib import Path
 
 from common._tables import markdown
-from published._loss_cells import COLUMNS, DIVERGED, METHODS, OPTIMIZERS, REAL, Cell, all_cells
+from published._loss_cells import (
+    COLUMNS,
+    DIVERGED,
+    METHODS,
+    OPTIMIZERS,
+    PARTS,
+    REAL,
+    UNEVEN_COLUMNS,
+    WITH_PARTS,
+    Cell,
+    all_cells,
+)
 from published._loss_search import Arrival, NotStoredError, Search
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 PLACE = re.compile(r"(?s)(?<=<!-- written by time_to_loss.py tables -->\n).*?(?=<!-- end -->)")
 LABELS = {"alone": "fastest host alone", "ddp": "DDP", "powersgd": "PowerSGD hook"}
 README_PLACES = [("SGD", column) for column in COLUMNS] + [("AdamW", "uneven")]
+ROWS = (*METHODS, *(method for method in WITH_PARTS if method != f"auto{PARTS}"))
+README_ROWS = (*METHODS, f"lags{PARTS}")
 
 
 def pages(search: Search) -> dict[Path, str]:
@@ -25,10 +39,10 @@ def pages(search: Search) -> dict[Path, str]:
             simulated[cell] = search.simulated(cell)
             real[cell] = search.real(cell)
     places = [(optimizer, column) for optimizer in OPTIMIZERS for column in COLUMNS]
-    excerpt = _overview(simulated, real, README_PLACES)
+    excerpt = _overview(simulated, real, README_ROWS, README_PLACES)
     tables = {
         DOCS.parent / "README.md": f"{_speed_ups(real)}\n\n{excerpt}",
-        DOCS / "guides/methods.md": _overview(simulated, real, places),
+        DOCS / "guides/methods.md": _overview(simulated, real, ROWS, places),
         DOCS / "results/time_to_loss.md": _details(search, simulated, real),
     }
     texts = {}
@@ -43,7 +57,7 @@ def _speed_ups(real: dict[Cell, Arrival]) -> str:
     sentences = []
     for column in ("equal", "uneven"):
         times = {cell.method: real[cell].seconds for cell in real if cell[:2] == ("SGD", column)}
-        if len(times) == len(METHODS):
+        if times.keys() >= set(METHODS):
             best = min(times, key=times.__getitem__)
             sentences.append(
                 f"On {column} hosts, {_label(best)} is {times['ddp'] / times[best]:.1f}× as fast "
@@ -53,24 +67,39 @@ def _speed_ups(real: dict[Cell, Arrival]) -> str:
 
 
 def _overview(
-    simulated: dict[Cell, Arrival], real: dict[Cell, Arrival], places: list[tuple[str, str]]
+    simulated: dict[Cell, Arrival],
+    real: dict[Cell, Arrival],
+    methods: Sequence[str],
+    places: list[tuple[str, str]],
 ) -> str:
     arrivals = simulated | real
 
-    def text(cell: Cell) -> str:
+    def text(place: tuple[str, str], method: str) -> str:
+        cell = _shown_at(place, method)
+        if cell.has_parts and cell.column not in UNEVEN_COLUMNS:
+            return ""
         if cell not in arrivals:
             return "not run"
-        column = [arrival for other, arrival in arrivals.items() if other[:2] == cell[:2]]
+        rivals = (_shown_at(place, other) for other in methods)
+        column = [arrivals[rival] for rival in rivals if rival in arrivals]
         figure = _seconds(arrivals[cell])
         if figure == _seconds(min(column, key=lambda arrival: arrival.seconds)):
             figure = f"**{figure}**"
         return figure if cell in real else f"{figure}†"
 
     rows = [
-        {"seconds": _label(method)} | {", ".join(x): text(Cell(*x, method)) for x in places}
-        for method in METHODS
+        {"seconds": _label(method)} | {", ".join(x): text(x, method) for x in places}
+        for method in methods
     ]
     return markdown(rows)
+
+
+def _shown_at(place: tuple[str, str], method: str) -> Cell:
+    """The row of `auto` stands for `thinwire run --hosts`, where it measures shares by default."""
+    optimizer, column = place
+    if method == "auto" and column in UNEVEN_COLUMNS:
+        method += PARTS
+    return Cell(optimizer, column, method)
 
 
 def _details(search: Search, simulated: dict[Cell, Arrival], real: dict[Cell, Arrival]) -> str:
@@ -114,4 +143,4 @@ def _seconds(arrival: Arrival, digits: int = 0) -> str:
 
 
 def _label(method: str) -> str:
-    return LABELS.get(method, f"`{method}`")
+    return LABELS.get(method, f"`{method.replace(PARTS, ' --parts auto')}`")

@@ -1,14 +1,16 @@
 """The time that each published method needs to come within 1 % of DDP's final loss.
 
     python benchmarks/published/time_to_loss.py simulate    # tunes and simulates every cell
-    python benchmarks/published/time_to_loss.py real        # runs 44 of them on real processes
+    python benchmarks/published/time_to_loss.py real        # runs four columns on real processes
     python benchmarks/published/time_to_loss.py tables      # writes the tables into the docs
     python benchmarks/published/time_to_loss.py try SGD/uneven/ashl    # both ways; stores nothing
 
-A cell is OPTIMIZER/COLUMN/METHOD, and patterns such as '*/uneven/a*' select several.
-docs/results/time_to_loss.md describes the trainings, the hosts and the clock. Finished runs are
-kept in benchmarks/results/time_to_loss.jsonl with their commit, and a command that was stopped goes
-on from there. Real runs need Linux and iproute2, and either root or user namespaces.
+A cell is OPTIMIZER/COLUMN/METHOD, and patterns such as '*/uneven/a*' select several. A METHOD such
+as lags+parts runs with `--parts auto`. docs/results/time_to_loss.md describes the trainings, the
+hosts and the clock. Finished runs are kept in benchmarks/results/time_to_loss.jsonl with their
+commit, and a command that was stopped goes on from there.
+
+Real runs need Linux and iproute2, and either root or user namespaces.
 
 `make bench` leaves this script out: its runs are stored.
 """

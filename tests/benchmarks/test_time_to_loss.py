@@ -19,6 +19,7 @@ if sys.platform != "linux":
 sys.path.insert(0, str(BENCHMARKS))
 benchmark = importlib.import_module("published.time_to_loss")
 cells = importlib.import_module("published._loss_cells")
+real_runs = importlib.import_module("published._loss_real")
 searching = importlib.import_module("published._loss_search")
 
 ASHL = cells.Cell("SGD", "uneven", "ashl")
@@ -35,14 +36,34 @@ def test_the_pages_have_the_stored_runs(search):
         assert page.read_text("utf-8") == text, "run `time_to_loss.py tables`"
 
 
-def test_the_shipped_comparison_has_the_tuned_rates_lengths_and_settings(search):
-    ready = compare._prepare(compare.with_defaults(cluster="uneven-hosts"))
+@pytest.mark.parametrize("parts", ["", "equal"])
+def test_the_shipped_comparison_has_the_tuned_rates_lengths_and_settings(search, parts):
+    ready = compare._prepare(compare.with_defaults(cluster="uneven-hosts", parts=parts))
     assert {job.label for job in ready.jobs} == set(cells.METHODS) - {"powersgd"}
     for job in ready.jobs:
-        trial = search.tuned(ASHL._replace(method=job.label))
+        has_parts = not parts and job.label + cells.PARTS in cells.WITH_PARTS
+        assert (len(set(job.shares)) > 1) == has_parts
+        trial = search.tuned(ASHL._replace(method=job.label + cells.PARTS * has_parts))
         assert job.train.lr == trial.lr
         assert ready.steps[job.label] * trial.ranks == pytest.approx(trial.batches, abs=4)
         assert job.label == "auto" or job.method == cells.method_of(trial)
+
+
+def test_a_sleep_follows_the_batchs_size_but_for_a_tenth():
+    fast, *_, slowest = real_runs._training(cells.Trial(ASHL, 0.1, 4, 0))["batch_ends"]
+    assert fast(1.0, 16) == pytest.approx(1.040, abs=1e-4)
+    assert fast(1.0, 32) == pytest.approx(1.076, abs=1e-4)
+    assert slowest(1.0, 8) == pytest.approx(1.066, abs=1e-4)
+
+
+def test_a_simulated_host_takes_as_long_for_its_share_as_a_real_one_sleeps():
+    ready = compare._prepare(compare.with_defaults(cluster="uneven-hosts", methods=("lags",)))
+    job = cells.with_fixed_time(ready.jobs[0])
+    assert job.shares == (23, 23, 11, 7)
+    batch_ends = real_runs._training(cells.Trial(ASHL, 0.1, 4, 0))["batch_ends"]
+    for node, share, batch_end in zip(job.cluster.nodes, job.shares, batch_ends, strict=True):
+        simulated = 3 * share * cells.TASK.flops_per_sample / node.rate
+        assert simulated == pytest.approx(batch_end(0.0, share))
 
 
 def by_formula(handicap: float, floor: float = 0.0):
@@ -76,6 +97,24 @@ def test_the_table_tells_of_cells_that_never_arrive_and_of_simulated_ones(floor,
     _, guide, results = benchmark.pages(searching.Search(by_formula(2), run_real)).values()
     assert f"| `ashl` | 2897† | {shown} | 2897† |" in guide
     assert f"| {shown} | 2896.9 |" in results
+
+
+@pytest.mark.parametrize("mark", ["†", ""])
+def test_the_rows_with_parts_show_their_real_runs_once_those_are_stored(mark):
+    def simulate(trial):
+        return by_formula(1)(trial) | {"seconds": trial.batches / (1 + trial.cell.has_parts)}
+
+    def run_real(trial):
+        if mark and trial.cell.has_parts:
+            raise searching.NotStoredError
+        return simulate(trial)
+
+    readme, guide, results = benchmark.pages(searching.Search(simulate, run_real)).values()
+    for page in (readme, guide):
+        assert f"| `auto` | **1448** | **724**{mark} | **724**{mark} |" in page
+        assert f"| `lags --parts auto` |  | **724**{mark} | **724**{mark} |  |" in page
+    assert ("| `lags --parts auto` | 0.2 |" in results) == (not mark)
+    assert ("--parts auto` is 2.0× as fast as DDP" in readme) == (not mark)
 
 
 @pytest.mark.slow

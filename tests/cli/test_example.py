@@ -67,14 +67,17 @@ def test_the_winner_trains_on_and_the_report_keeps_its_text(thinwire, monkeypatc
 @pytest.mark.distributed
 def test_the_published_methods_on_uneven_hosts_show_their_loss_and_who_waited(thinwire, tmp_path):
     line = "uneven-hosts -s train.epochs=0.008 -s train.evals=1 --target loss --processes 1"
-    code, _, err = thinwire("compare", *line.split(), "--out", "out")
+    code, out, err = thinwire("compare", *line.split(), "--out", "out")
     assert code == 0, err
     runs = {run.start.label: run for run in read_record(tmp_path / "out").runs}
     assert list(runs) == list(example.UNEVEN_TUNED)
     assert all(run.evals[-1].loss < run.evals[0].loss for run in runs.values())
-    fast, *_, slowest = runs["lags"].activity
-    assert sum(fast.wait) > 2 * sum(slowest.wait)
+    fast, *_, slowest = runs["ddp"].activity
+    assert sum(fast.wait) > sum(slowest.wait)
+    unequal = "23:23:11:7 samples in auto, diloco, lags, gtopk, odsgd and saps."
+    assert unequal in " ".join(out.split())
     assert runs["adsp"].time < runs["ddp"].time
     page = (tmp_path / "out/report.html").read_text("utf-8")
+    assert unequal in page
     assert "Replay" in page
     assert page.count(">slowest<") >= len(runs) - 1

@@ -37,12 +37,12 @@ def compare_task(
 
 
 def compare_script(
-    methods: Sequence[str], target: str | None, console: Console, **script: Any
+    methods: Sequence[str], target: str | None, console: Console, parts: str, **script: Any
 ) -> Outcome:
     """Run a script once with each method. `script` has the arguments of `simulate_script`."""
     from thinwire.run._simulated import compare_script as comparing
 
-    return comparing.compare_script(_scripting(**script), methods, target, console)
+    return comparing.compare_script(_scripting(**script), methods, target, console, parts=parts)
 
 
 def resume_comparison(folder: Path, processes: int, console: Console) -> Outcome:

@@ -35,6 +35,7 @@ def compare(
     seeds: int | Sequence[int] | None = None,
     target: str | float | None = None,
     settings: Mapping[str, Any] | None = None,
+    parts: str | Sequence[float] = "",
     prompt: str | None = None,
     workers: int = 0,
     processes: int = 0,
@@ -60,6 +61,8 @@ def compare(
         target: the methods are compared by their time to reach this target, such as 0.95, "95% of
             alone" or "loss 2.1".
         settings: the keys of `--set` with their values, such as {"train.lr": 0.1}.
+        parts: each rank's share of a global batch: "auto" by the machines' speeds, "equal", or
+            proportions such as "3:1" or (3, 1).
         prompt: with a text task, the best method's model continues this text; "" skips that.
         workers: run the script on only this many machines, the first of the cluster.
         processes: how many simulations run at a time; 0 is one for each core.
@@ -75,11 +78,13 @@ def compare(
     if not isinstance(task, str):
         raise InputError(f"task = {task!r}: give its class, with the settings as defaults")
     given, folder = dict(settings or {}), None if out is None else Path(out)
+    if not isinstance(parts, str):
+        parts = ":".join(map(str, parts))
     listed = seeds
     if not (seeds is None or isinstance(seeds, int | str)):
         listed = ",".join(map(str, seeds)) + "," * (len(seeds) == 1)  # a bare number is a count
     words = _options(task=task or None, data=data, methods=",".join(names) or None, seeds=listed,
-                     target=target, prompt=prompt, workers=workers or None,
+                     target=target, parts=parts or None, prompt=prompt, workers=workers or None,
                      processes=processes or None)  # fmt: skip
     words += [f"--set={key}={setting_text(value)}" for key, value in given.items()]
     if script:
@@ -102,6 +107,7 @@ def compare(
             seeds=seeds,
             target=None if target is None else str(target),
             given=given,
+            parts=parts,
             prompt=prompt,
             processes=processes,
             command=("thinwire", "compare", *filter(None, [name]), *words),

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from thinwire.run._tasks.compare import Outcome
 
 
-_SCRIPT_OPTIONS = ("what", "cluster", "methods", "target", "workers", "out")
+_SCRIPT_OPTIONS = ("what", "cluster", "methods", "target", "parts", "workers", "out")
 _NEXT = f"""
 Next:
   thinwire compare {example.SLOW_CLUSTER}   # a slower network
@@ -94,6 +94,14 @@ def compare(
         ),
     ] = "",
     target: TargetOption = "",
+    parts: Annotated[
+        str,
+        typer.Option(
+            help="Each rank's share of a global batch: equal, proportions such as 3:1, or auto, "
+            "which gives faster machines larger batches. auto leaves the baseline ddp as it is. "
+            f"Default: auto for {example.UNEVEN_CLUSTER} without a script."
+        ),
+    ] = "",
     prompt: Annotated[
         str | None,
         typer.Option(
@@ -161,7 +169,7 @@ def compare(
         same = ("seeds",) if seeds == "1" else ()
         refuse_others(context, _SCRIPT_OPTIONS + same, f"with a script: {why}")
         script = {"command": command, "cluster": cluster, "workers": workers, "out": out}
-        return _finish(lambda: compare_script(names, target or None, page(NARROW), **script))
+        return _finish(lambda: compare_script(names, target or None, page(NARROW), parts, **script))
     if workers:
         raise InputError("--workers has no effect without a script: a task uses the whole cluster")
     given = given_settings(set_, config)
@@ -176,6 +184,7 @@ def compare(
             seeds=seeds or None,
             target=target or None,
             given=given,
+            parts=parts,
             prompt=prompt,
             processes=processes,
         )

@@ -11,12 +11,13 @@ from thinwire.cluster import Cluster, Node
 from thinwire.cluster.spec import node_joules
 from thinwire.elastic import Member, RollCall
 from thinwire.elastic.away import check_away, pause_while_away
+from thinwire.errors import InputError
 from thinwire.methods import Auto, Method, build_method, load_method
 from thinwire.optim import scale_lr
 from thinwire.planner.advise import advice_for
 from thinwire.planner.kinds import moves_little, relative_rate, size_of_task
 from thinwire.planner.rule import Advice, Option
-from thinwire.planner.workload import workload_of_task
+from thinwire.planner.workload import compute_times, workload_of_task
 from thinwire.report.record import End, Line, Run
 from thinwire.report.writer import RunWriter, Totals, columns
 from thinwire.run.settings import Assigned, MethodSpec, TrainSettings, WireSettings
@@ -70,6 +71,7 @@ class Job:
         timeline: whether spans are kept.
         faults: what goes wrong.
         advice: by which `auto` chose the method.
+        note: for the record, and so for the remarks under a comparison's table.
     """
 
     run: str
@@ -83,6 +85,7 @@ class Job:
     timeline: bool = False
     faults: FaultPlan | None = None
     advice: Advice | None = None
+    note: str = ""
 
     def __post_init__(self) -> None:
         nodes = self.cluster.nodes
@@ -126,18 +129,38 @@ class Job:
         """Servers that the method has here."""
         return self.method.servers(len(self.placement))
 
+    @property
+    def speeds(self) -> tuple[float, ...]:
+        """Each worker's nominal speed, as a fraction of the fastest node's."""
+        speeds = self.cluster.relative_speeds()
+        return tuple(speeds[i] for i in self.placement)
+
+    @property
+    def shares(self) -> tuple[int, ...]:
+        """Each worker's samples in a step.
+
+        Raises:
+            InputError: `train.split` has too many or too few numbers.
+        """
+        train, size = self.train, len(self.placement)
+        weights = self.speeds if train.split == "by_speed" else None
+        if train.proportions and self.method.traits.workers == "all":
+            weights = train.proportions
+            if len(weights) != size:
+                raise InputError(
+                    f"train.split = {train.split!r}: give one number for each of the {size} workers"
+                )
+        return split_batch(train.batch * size, weights, size)
+
     def plan(self, num_train: int) -> Plan:
         """How much there is to do with a training set of that size."""
-        train, size = self.train, len(self.placement)
-        speeds = self.cluster.relative_speeds()
-        own = [speeds[i] for i in self.placement]
-        global_batch = train.batch * size
-        shares = split_batch(global_batch, own if train.split == "by_speed" else None, size)
+        train = self.train
+        global_batch = train.batch * len(self.placement)
         steps = max(1, round(train.epochs * num_train / global_batch))
         return Plan(
-            shares=shares,
+            shares=self.shares,
             steps=steps,
-            speeds=tuple(own),
+            speeds=self.speeds,
             sites=sites_of(self.cluster, self.placement),
             rates=self.cluster.rates(self.placement),
             optimizer=Optimizer(
@@ -186,6 +209,11 @@ def resolve_auto(job: Job, task: Task) -> Job:
 
     workload = workload_of_task(task, task.name, job.train.batch)
     plan, size = job.plan(task.num_train), size_of_task(task)
+    # Under "by_speed" the advice goes by the times of equal batches, so that released runs repeat.
+    if job.train.proportions:
+        times = zip(compute_times(workload, job.cluster), plan.shares, strict=True)
+        step_times = tuple(seconds * share / job.train.batch for seconds, share in times)
+        workload = replace(workload, step_times=step_times)
     steps, name, lr = job.method.steps or plan.steps, plan.optimizer.name, plan.optimizer.lr
     advice = advice_for(
         workload,
@@ -249,6 +277,8 @@ class Programs:
         node = self.job.cluster.nodes[self.job.placement[comm.rank]]
         if self._coverage and comm.rank == 0:
             self._record.note(0.0, self._coverage)
+        if self.job.note and comm.rank == 0:
+            self._record.note(0.0, self.job.note)
         if self.job.advice and comm.rank == 0:
             self._record.note(0.0, self.job.advice.announcement)
         if node.away and not regroups:

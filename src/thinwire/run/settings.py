@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from thinwire._base.files import parse_toml, read_text
+from thinwire._base.parts import parse_parts
 from thinwire.errors import InputError, check_choices, nearest
 from thinwire.methods import METHODS, Method, build_method
 from thinwire.methods.fit import check_collectives, check_optimizer
@@ -25,7 +26,8 @@ class TrainSettings:
 
     Args:
         batch: samples per worker and step on average; the global batch is this times the workers.
-        split: "equal" batches, or "by_speed": in proportion to the workers' speeds.
+        split: "equal" batches, "by_speed": in proportion to the workers' speeds, or in proportions
+            such as "3:1", with a number for each worker.
         epochs: passes over the training set, by all workers together.
         evals: evaluations in a run, about.
         optimizer: see `thinwire.worker.Optimizer`.
@@ -45,7 +47,7 @@ class TrainSettings:
     """
 
     batch: int = 16
-    split: Literal["equal", "by_speed"] = "equal"
+    split: str = "equal"
     epochs: float = 12.0
     evals: int = 30
     optimizer: str = "sgd"
@@ -61,6 +63,11 @@ class TrainSettings:
 
     def __post_init__(self) -> None:
         check_choices(self, "train.")
+        if self.split not in ("equal", "by_speed") and not self.proportions:
+            raise InputError(
+                f"train.split = {self.split!r}: valid: equal, by_speed, or a number above 0 for "
+                "each worker, as in 3:1"
+            )
         if self.threads < 0:
             raise InputError(f"train.threads = {self.threads}: at least 0 is needed")
         if self.lr_batch < 0:
@@ -72,6 +79,14 @@ class TrainSettings:
                 raise InputError(f"train.{key} = {getattr(self, key)}: at least 1 is needed")
         if not 0 < self.epochs < math.inf:
             raise InputError(f"train.epochs = {self.epochs}: a finite number above 0 is needed")
+
+    @property
+    def proportions(self) -> tuple[float, ...]:
+        """The numbers of a `split` such as "3:1". Any other has none."""
+        try:
+            return parse_parts(self.split)
+        except InputError:
+            return ()
 
 
 @dataclass(frozen=True, kw_only=True)

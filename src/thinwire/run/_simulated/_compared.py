@@ -16,6 +16,7 @@ import torch
 from torch import nn
 
 from thinwire._base.flat import digest
+from thinwire._base.parts import Parts
 from thinwire.run._unedited._frameworks import redirect_outputs, when_trainer_imported
 from thinwire.run._unedited._imposed import impose
 from thinwire.run.settings import MethodSpec
@@ -31,17 +32,18 @@ _OUTPUT = "output"
 
 
 @contextlib.contextmanager
-def comparing(method: str, start: Path) -> Iterator[None]:
+def comparing(method: str, start: Path, parts: Parts | None = None) -> Iterator[None]:
     """Ranks that are started within use this method.
 
     Args:
         method: as `MethodSpec.parse` reads it.
         start: where rank 0 writes a digest of the weights that its training starts from.
             Trainers save beside it.
+        parts: the ranks' shares of each global batch; None keeps them equal.
     """
     start.unlink(missing_ok=True)
     shutil.rmtree(start.with_name(_OUTPUT), ignore_errors=True)  # of a run that was stopped
-    os.environ[_VARIABLE] = json.dumps([method, str(start.absolute())])
+    os.environ[_VARIABLE] = json.dumps([method, str(start.absolute()), parts])
     try:
         yield
     finally:
@@ -52,7 +54,9 @@ def join_comparison(rank: int) -> None:
     """Called in a rank's process before the script; does nothing outside a comparison."""
     if _VARIABLE not in os.environ:
         return
-    method, file = json.loads(os.environ.pop(_VARIABLE))
+    method, file, parts = json.loads(os.environ.pop(_VARIABLE))
+    if isinstance(parts, list):  # JSON has no tuples
+        parts = tuple(parts)
     start = Path(file)
 
     def note_start(model: nn.Module) -> None:
@@ -60,7 +64,7 @@ def join_comparison(rank: int) -> None:
             trained = (p.detach().flatten() for p in model.parameters() if p.requires_grad)
             start.write_text(" ".join(map(digest, trained)), "utf-8")
 
-    impose(MethodSpec.parse(method), note_start)
+    impose(MethodSpec.parse(method), note_start, parts or "equal")
     when_trainer_imported(lambda internals: internals.wrap_train(None, _evaluate_first))
     redirect_outputs(start.with_name(_OUTPUT))
     # A script without seeds of its own still gives every method the same model and data.

@@ -12,17 +12,20 @@ from pathlib import Path
 from rich.console import Console
 
 from thinwire._base.folders import claim_folder
+from thinwire._base.parts import Parts, parse_rank_parts
 from thinwire._base.printing import progress
 from thinwire.cluster import Cluster, cluster_to_toml
 from thinwire.errors import InputError, ThinwireError
 from thinwire.loop.launch import counts_passes
-from thinwire.methods import build_method, load_method
+from thinwire.methods import Method, build_method, load_method
 from thinwire.report import Note, Record, Recorder, parse_target, render
 from thinwire.report.heading import header
 from thinwire.report.target import target_meaning
+from thinwire.report.words import join_words
 from thinwire.run._simulated._compared import NEEDS_DISTRIBUTE, comparing
 from thinwire.run._simulated.script import Scripting, cluster_for, recorded_run, script_settings
 from thinwire.run._tasks.compare import Outcome, Stopped, method_specs
+from thinwire.run._tasks.parts import parts_for, refuse_idle_parts, speed_up_line
 from thinwire.run._tasks.pool import Failure
 from thinwire.run.settings import MethodSpec
 from thinwire.units import format_time
@@ -41,6 +44,7 @@ def compare_script(
     target: str | None,
     console: Console,
     done: frozenset[tuple[str, int]] = frozenset(),
+    parts: str = "",
 ) -> Outcome:
     """Run the script with one method after the other, then report.
 
@@ -50,6 +54,7 @@ def compare_script(
         target: as `parse_target` reads it; None is relative to one machine.
         console: for the results; progress goes to the error stream.
         done: (label, seed) that the record already holds.
+        parts: the value of `--parts`, or "".
 
     Raises:
         InputError: anything that can be corrected, such as a script that is not distributed.
@@ -59,14 +64,24 @@ def compare_script(
     cluster, specs = cluster_for(request), method_specs(methods)
     labels = [spec.label for spec in specs]
     for spec in specs:
-        _check(spec)
+        _build(spec)  # raises for a wrong setting before any run
     if target is not None:
         parse_target(target, dict.fromkeys(labels, 1.0))
+    shares = None
+    if parts:
+        shares = parse_rank_parts(parts, cluster.size)
+        refuse_idle_parts([spec.name for spec in specs], parts)
     folder = claim_folder(request.out, "compare")
     progress().print(f"Running {request.script} on {cluster.name} with {', '.join(labels)}.")
     if target is not None:
         progress().print(target_meaning(target))
     asked = {"verb": "compare", "methods": labels, "specs": methods, "target": target}
+    if parts:
+        asked["parts"] = parts
+        changed = [spec.label for spec in specs if parts_for(spec.name, shares)]
+        progress().print(f"--parts {parts} applies to {join_words(changed)}.")
+    elif any(map(_could_gain, specs)) and (line := speed_up_line(cluster)):
+        progress().print(line)
     failures, starts = [], []
     try:
         with Recorder(folder) as recorder:
@@ -74,7 +89,7 @@ def compare_script(
             for number, (method, label) in enumerate(zip(methods, labels, strict=True), start=1):
                 logs = folder / "logs" / re.sub(r"[^\w.=]+", "-", f"{number} {label}")[:100]
                 run, new = f"{label}/{request.seed}", (label, request.seed) not in done
-                if new and (reason := _run(request, cluster, method, recorder, logs)):
+                if new and (reason := _run(request, cluster, method, shares, recorder, logs)):
                     failures.append(Failure(run=run, reason=reason))
                 elif (logs / _START).exists():
                     starts.append((logs / _START).read_text("utf-8"))
@@ -98,17 +113,30 @@ def resume_script(record: Record, console: Console) -> Outcome:
         out=record.folder,
     )
     done = frozenset(record.done())
-    return compare_script(request, settings["specs"], settings["target"], console, done)
+    parts = settings.get("parts", "")
+    return compare_script(request, settings["specs"], settings["target"], console, done, parts)
 
 
-def _check(spec: MethodSpec) -> None:
+def _could_gain(spec: MethodSpec) -> bool:
+    """Whether `--parts auto` would give this method unequal batches."""
+    return parts_for(spec.name, "auto") is not None and _build(spec).equal_steps
+
+
+def _build(spec: MethodSpec) -> Method:
     settings = dict(spec.settings)
     if counts_passes(load_method(spec.name)):
         settings.pop("accumulate", None)
-    build_method(spec.name, settings)
+    return build_method(spec.name, settings)
 
 
-def _run(request: Scripting, cluster: Cluster, method: str, recorder: Recorder, logs: Path) -> str:
+def _run(
+    request: Scripting,
+    cluster: Cluster,
+    method: str,
+    parts: Parts | None,
+    recorder: Recorder,
+    logs: Path,
+) -> str:
     """One run; why it failed, or ""."""
     spec, began = MethodSpec.parse(method), time.monotonic()
     if load_method(spec.name).traits.workers == "fastest":
@@ -118,7 +146,7 @@ def _run(request: Scripting, cluster: Cluster, method: str, recorder: Recorder, 
         with (
             open(os.devnull, "w", encoding="utf-8") as nowhere,
             contextlib.redirect_stdout(nowhere),
-            comparing(method, logs / _START),
+            comparing(method, logs / _START, parts_for(spec.name, parts)),
             recorded_run(request, cluster, recorder, logs, spec) as server,
         ):
             if not (logs / _START).exists():

@@ -13,6 +13,7 @@ from rich.console import Console
 
 from thinwire._base.cores import num_processors
 from thinwire._base.folders import Stopped, claim_folder
+from thinwire._base.parts import parse_rank_parts
 from thinwire._base.printing import progress
 from thinwire.cluster import Cluster, cluster_from_toml, cluster_to_toml, load_cluster
 from thinwire.errors import InputError
@@ -35,6 +36,13 @@ from thinwire.report.heading import header
 from thinwire.report.sample import print_samples
 from thinwire.report.target import target_meaning
 from thinwire.run._tasks import example
+from thinwire.run._tasks.parts import (
+    refuse_idle_parts,
+    speed_up_line,
+    split_key,
+    with_note_on_batches,
+    with_parts,
+)
 from thinwire.run._tasks.pool import Failure, run_jobs, threads_of
 from thinwire.run._tasks.recipes import DEFAULT_METHODS, TARGETS, recipes_for
 from thinwire.run._tasks.weights import KeptWeights, weights_file
@@ -81,6 +89,7 @@ class Comparing:
         target: the accuracy to which time is measured: "0.95", or "97%" of the baseline's best;
             None is the task's own.
         given: flat settings, as `--set` gives them.
+        parts: the value of `--parts`; "" leaves the batches to `train.split`.
         processes: runs at a time; 0 is one per core.
         prompt: of a text task: the winner trains on, and continues it; "" for neither.
         command: for the record; None is this process's command line.
@@ -93,6 +102,7 @@ class Comparing:
     seeds: tuple[int, ...] = (0, 1, 2)
     target: str | None = None
     given: Mapping[str, Any] = field(default_factory=dict)
+    parts: str = ""
     processes: int = 0
     prompt: str = ""
     command: tuple[str, ...] | None = None
@@ -109,6 +119,8 @@ def with_defaults(
 ) -> Comparing:
     """A request from what the user named; the task decides the rest. See `Comparing`."""
     base = Comparing(**others)
+    if base.parts:
+        refuse_idle_parts([MethodSpec.parse(method).name for method in methods], base.parts)
     customized = bool(methods or base.given or base.target or base.data)
     task = task or example.default_task(cluster, customized)
     if task == example.TASK:
@@ -120,6 +132,8 @@ def with_defaults(
     elif task == example.UNEVEN_TASK:
         published = tuple(example.UNEVEN_TUNED)
         base = replace(base, cluster=example.UNEVEN_CLUSTER, methods=published, seeds=(0,))
+        if cluster in ("", example.UNEVEN_CLUSTER) and not split_key(base.given):
+            base = replace(base, parts=base.parts or "auto")
     return replace(
         base,
         cluster=cluster or base.cluster,
@@ -193,7 +207,10 @@ def _prepare(request: Comparing) -> _Ready:
     target = request.target or TARGETS.get(request.task)
     if target is not None:
         parse_target(target, {spec.label: 1.0 for spec in specs})
-    tuned = recipes_for(request.task, *(spec.name for spec in specs))
+    parts = parse_rank_parts(request.parts, cluster.size) if request.parts else None
+    if parts and (key := split_key(request.given)):
+        raise InputError(f"--parts and {key} both divide the batch: give only one of them")
+    tuned = recipes_for(request.task, *(spec.name for spec in specs), parts=parts)
     assigned = assign(specs, request.given, tuned)
     limit = _train_limit(specs, assigned)
     make_task = partial(load_task, request.task, request.data, train_limit=limit)
@@ -210,9 +227,11 @@ def _prepare(request: Comparing) -> _Ready:
         for seed in seeds
         for spec, a in zip(specs, assigned, strict=True)
     ]
+    if parts:
+        jobs = with_note_on_batches([with_parts(job, parts) for job in jobs])
     jobs = [resolve_auto(job, task) for job in jobs]
-    for parts in dict.fromkeys(a.train.parts for a in assigned if a.train.parts):
-        parts_of(parts, task.train_data()[1], cluster.size, seeds[0])  # raises before any run
+    for division in dict.fromkeys(a.train.parts for a in assigned if a.train.parts):
+        parts_of(division, task.train_data()[1], cluster.size, seeds[0])  # raises before any run
     return _Ready(
         request=replace(request, cluster=cluster_to_toml(cluster), seeds=seeds, target=target),
         jobs=tuple(jobs),
@@ -258,6 +277,10 @@ def _introduce(ready: _Ready) -> None:
             f"The fastest machine computes a batch in {format_time(by_method['alone'].compute)}; "
             f"DDP needs {format_time(by_method['ddp'].communication)} to exchange its gradients."
         )
+    has_decided = request.parts or split_key(request.given)
+    could_gain = any(with_parts(each, "auto").shares != each.shares for each in ready.jobs)
+    if could_gain and not has_decided and (line := speed_up_line(cluster)):
+        say(line)
 
 
 def _continue_prompt(ready: _Ready, found: Rendered, console: Console, seconds: float) -> None:
@@ -338,6 +361,7 @@ def resume(folder: Path, console: Console, processes: int = 0) -> Outcome:
         seeds=tuple(settings["seeds"]),
         target=settings["target"],
         given=settings["given"],
+        parts=settings.get("parts", ""),
         processes=processes or settings["processes"],
         prompt=settings.get("prompt", ""),
     )
@@ -373,5 +397,6 @@ def _settings(request: Comparing, labels: list[str]) -> dict[str, Any]:
         "target": request.target,
         "given": dict(request.given),
         "processes": request.processes,
+        **({"parts": request.parts} if request.parts else {}),
         **({"prompt": request.prompt} if request.prompt else {}),
     }

@@ -32,6 +32,16 @@ UNEVEN_TUNED = {
 }
 """Its methods, with the rates and lengths at which all end at about the same loss."""
 
+UNEVEN_TUNED_WITH_PARTS = {
+    "auto": {"lr": 0.57, "epochs": 0.252},
+    "diloco": {"lr": 0.57, "epochs": 0.278},
+    "lags": {"lr": 0.57, "epochs": 0.282},
+    "gtopk": {"lr": 0.4, "epochs": 0.254},
+    "odsgd": {"lr": 0.4, "epochs": 0.266},
+    "saps": {"lr": 0.4, "epochs": 0.296},
+}
+"""The same for the methods that get unequal batches from `--parts auto`."""
+
 
 def default_task(cluster: str, customized: bool) -> str:
     """The task of a comparison that names none.

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from thinwire._base.parts import Parts
 from thinwire.methods import load_method
 from thinwire.methods._fitting import RULES, Facts
 from thinwire.run._tasks import example
@@ -74,20 +75,24 @@ TARGETS: Mapping[str, str] = {"characters": "loss 2.2", "digits": "0.95", "shake
 """The accuracy or loss to which time is measured, by task."""
 
 
-def recipes_for(task: str, *names: str) -> dict[str, Mapping[str, Any]]:
+def recipes_for(task: str, *names: str, parts: Parts | None = None) -> dict[str, Mapping[str, Any]]:
     """Training settings by method label, "*" for all, as `thinwire.run.settings.assign` takes them.
 
     Args:
         task: that is learned.
         names: of methods, or `module:Class`.
+        parts: as `--parts` gives them.
     """
+    uneven = example.UNEVEN_TUNED
+    if parts == "auto":
+        uneven = uneven | example.UNEVEN_TUNED_WITH_PARTS
     found = {"*": RECIPES.get(task, {})}
     for name in names:
         tuned = load_method(name).tuned
         for settings, train in tuned.get(_TUNED_AS.get(task, task), tuned.get("*", {})).items():
             found[f"{name} {settings}".strip()] = train
-        if task == example.UNEVEN_TASK and name in example.UNEVEN_TUNED:
-            found[name] = example.UNEVEN_TUNED[name] | _as_in_a_script(name)
+        if task == example.UNEVEN_TASK and name in uneven:
+            found[name] = uneven[name] | _as_in_a_script(name)
     return {**found, **_EXAMPLE_TUNED} if task == example.TASK else found
 
 
