@@ -57,6 +57,7 @@ RESERVED = {
         "wire/rendezvous.py",
         "wire/store.py",
         "testing/processes.py",
+        "loop/batches/_guards.py",
         "loop/core/_catching_up.py",
         "loop/hooks/_group.py",
         "loop/hooks/_waits.py",

@@ -1,4 +1,4 @@
-"""Which device a process of a real run computes on."""
+"""Which device a process of a real run computes on, and how much of its memory is free."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import socket
 
 import torch
 
+from thinwire._base import log
 from thinwire._base.torch_internals import BEFORE_2_7
 from thinwire.errors import InputError
 
@@ -69,3 +70,19 @@ def _what_is_here(asked: str, here: torch.device | None, count: int) -> str:
     else:
         why = f"this torch is built for {'cpu alone' if built is None else f'cpu and {built.type}'}"
     return f"{host} has cpu alone; {why}"
+
+
+def spare_memory(device: torch.device, peak: int | None = None) -> int:
+    """The bytes that a GPU has free at a peak, by default this process's; 0 if it doesn't tell."""
+    if device.type == "cpu":
+        return 0
+    try:
+        module = torch.get_device_module(device)
+        within_reach = module.mem_get_info(device)[0] + module.memory_reserved(device)
+        if fraction := getattr(module, "get_per_process_memory_fraction", None):
+            total = module.get_device_properties(device).total_memory
+            within_reach = min(within_reach, int(fraction(device) * total))
+        return within_reach - (module.max_memory_allocated(device) if peak is None else peak)
+    except Exception as error:
+        log.tolerated("a function that not all kinds of GPU have", error)
+        return 0

@@ -28,6 +28,7 @@ BEFORE_2_7 = torch.__version__.startswith("2.6.")
 
 CLIP = "torch.nn.utils.clip_grad._group_tensors_by_device_and_dtype"
 NEXT_BATCH = "torch.utils.data.dataloader._BaseDataLoaderIter.__next__"
+NEXT_INDICES = "torch.utils.data.dataloader._BaseDataLoaderIter._next_index"
 LOADER_WITH_WORKERS = "torch.utils.data.dataloader._MultiProcessingDataLoaderIter"
 STOP_WORKERS = f"{LOADER_WITH_WORKERS}._shutdown_workers"
 UNSCALE = "torch.GradScaler._unscale_grads_"
@@ -341,6 +342,20 @@ def in_ddp_forward() -> bool:
         return nn.parallel.DistributedDataParallel._active_ddp_module is not None
     except AttributeError:
         return _no_active_ddp()
+
+
+def loader_parts(iterator: Any) -> tuple[Any, Any, Any, str]:
+    """Of a DataLoader's iterator: what gives this pass's indices, the batch sampler, the data set,
+    and why its batches can't be followed by their indices, or ""."""
+    own = vars(iterator)
+    obstacle = ""
+    if isinstance(own.get("_dataset"), torch.utils.data.IterableDataset):
+        obstacle = "the data are a stream"
+    elif not own.get("_auto_collation"):
+        obstacle = "the loader doesn't make the batches"
+    elif not own.get("_in_order", True):
+        obstacle = "the loader gives its batches out of order"
+    return own.get("_sampler_iter"), own.get("_index_sampler"), own.get("_dataset"), obstacle
 
 
 def inside_join(ddp: nn.Module) -> bool:

@@ -63,6 +63,15 @@ def run(
             show_default=False,
         ),
     ] = "ssgd",
+    parts: Annotated[
+        str | None,
+        typer.Option(
+            metavar="auto|equal|A:B...",
+            help="Each rank's share of a script's global batch: auto follows the measured speeds, "
+            "3:1 fixes the shares, and equal is as under DDP. Default: auto with --hosts under the "
+            "methods auto, ashl and adsp, and otherwise equal.",
+        ),
+    ] = None,
     task: TaskOption = "digits",
     data: DataOption = None,
     processes: Annotated[
@@ -152,6 +161,8 @@ def run(
 
         thinwire run --hosts 2 train.py book.txt
 
+        thinwire run --hosts 2 --parts 3:1 train.py book.txt
+
         thinwire run --hosts 2 trl sft --config sft.yaml
 
         thinwire run --hosts 2 --split train.py book.txt
@@ -215,7 +226,7 @@ _FOR_ALL_RANKS = ("quiet", "split")
 
 def _run_on_hosts(context: typer.Context, words: list[str]) -> int:
     given = context.params
-    allowed = ("what", "hosts", "method", "processes", "out", "interface")
+    allowed = ("what", "hosts", "method", "parts", "processes", "out", "interface")
     refuse_others(context, (*allowed, *_HOSTS_ONLY, *_FOR_ALL_RANKS), "with --hosts")
     if not words:
         raise click.UsageError("Missing argument 'SCRIPT': as in thinwire run --hosts 2 train.py")
@@ -228,6 +239,7 @@ def _run_on_hosts(context: typer.Context, words: list[str]) -> int:
         hosts=given["hosts"],
         command=words,
         method=given["method"] if has_method else None,
+        parts=given["parts"],
         options=[f"--{name}" for name in _FOR_ALL_RANKS if given.get(name)],
         out=Path(given["out"]) if given["out"] else None,
         processes=given["processes"] or None,
@@ -258,13 +270,14 @@ def _run_program(
             f"and thinwire simulate office {script} on a virtual cluster. To give it a method, put "
             f"that first: thinwire run --hosts 2 --method auto {script}"
         )
-    allowed = ("what", "method", "interface", "out", *_FOR_ALL_RANKS)
+    allowed = ("what", "method", "parts", "interface", "out", *_FOR_ALL_RANKS)
     refuse_others(context, allowed, "with a script, which torchrun starts")
     if interface:
         os.environ["THINWIRE_INTERFACE"] = interface
     from thinwire.run._unedited.rank import run_with_method
 
-    options = {"out": out and str(out), "quiet": context.params["quiet"]}
+    options = {name: context.params[name] for name in ("quiet", "parts")}
+    options["out"] = out and str(out)
     return run_with_method(program, method if has_method else None, **options)
 
 

@@ -9,6 +9,8 @@
                      ←     Note, now and then; another Offer if files have changed
                      ←     Start for `run --hosts`, or Help for `share`
     Alive, Done      ↔     Alive, Note, Done
+    Again            →     if a rank has failed in the trial of unequal batches
+                     ←     a second Start, with equal batches
 
 A joiner that comes before a shared script trains gets an early Offer and an early Help first.
 
@@ -159,6 +161,7 @@ class Start(_Message, kw_only=True, frozen=True):
         devices: Each host's `Ready.devices`.
         hash_seed: PYTHONHASHSEED of all ranks.
         seed: The seed of what all ranks draw before the training.
+        restart_reason: Why the ranks start again, with equal batches; "" at the first start.
     """
 
     host: _Count
@@ -170,6 +173,13 @@ class Start(_Message, kw_only=True, frozen=True):
     devices: list[str]
     hash_seed: _Count
     seed: _Count
+    restart_reason: str = ""
+
+
+class Again(_Message, kw_only=True, frozen=True):
+    """A joiner's rank has failed in the trial of unequal batches, for this reason."""
+
+    reason: _Line
 
 
 class Help(_Message, kw_only=True, frozen=True):
@@ -255,5 +265,17 @@ class End(_Message, kw_only=True, frozen=True):
 
 
 Message = (
-    Hello | Offer | Wanted | Ready | Start | Help | Invite | Note | Logged | Alive | Done | End
+    Hello
+    | Offer
+    | Wanted
+    | Ready
+    | Start
+    | Again
+    | Help
+    | Invite
+    | Note
+    | Logged
+    | Alive
+    | Done
+    | End
 )

@@ -11,12 +11,15 @@ import ssl
 import threading
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from thinwire._base import log
+from thinwire._base.parts import parse_rank_parts
 from thinwire._base.printing import say
 from thinwire._base.system.awake import staying_awake
 from thinwire._base.system.sockets import keep_alive
@@ -29,7 +32,7 @@ from thinwire.hosts._files.named import state_named_by
 from thinwire.hosts._files.sending import ANSWER, announcement, hand_out
 from thinwire.hosts._meeting.lobby import Lobby
 from thinwire.hosts._meeting.ports import rank_ports
-from thinwire.hosts._messages import Hello, Note, Ready, Start
+from thinwire.hosts._messages import Again, Hello, Note, Ready, Start
 from thinwire.hosts._ranks.ranks import (
     DEFAULTS,
     Placement,
@@ -40,7 +43,7 @@ from thinwire.hosts._ranks.ranks import (
     seed_in,
 )
 from thinwire.hosts._ranks.tunnel import LOOPBACK, loopback_address, relay
-from thinwire.hosts._ranks.watch import TRUST, Watch, describe_start, telling
+from thinwire.hosts._ranks.watch import TRUST, Watch, describe_restart, describe_start, telling
 from thinwire.hosts._version import code_version
 from thinwire.run.program import Program
 from thinwire.wire._address import is_loopback
@@ -61,6 +64,7 @@ class Hosting:
         hosts: the number of machines, with this one.
         command: the program and its arguments.
         method: as `--method` gives it; None for the script's own, or else auto.
+        parts: as `--parts` gives them; None without the flag.
         options: further options of `thinwire run` for the ranks of all hosts.
         out: the folder for the record and the report.
         processes: this host's number of ranks; None for one a card.
@@ -75,6 +79,7 @@ class Hosting:
     hosts: int
     command: Sequence[str]
     method: str | None = None
+    parts: str | None = None
     options: Sequence[str] = ()
     out: Path | None = None
     processes: int | None = None
@@ -95,8 +100,10 @@ def host_run(request: Hosting) -> None:
     """
     Program.of(request.command).check()
     check_processes(request.processes)
-    _check_method(request.method)  # before an invitation is sent on in vain
+    _check_method(request.method, request.parts)  # before an invitation is sent on in vain
     options = [*(["--method", request.method] if request.method else []), *request.options]
+    if request.parts is not None:
+        options += ["--parts", request.parts]
     list_files = partial(_list_files, request, options)
     bundle = list_files()
     own = readiness(request.processes)
@@ -134,7 +141,17 @@ def host_run(request: Hosting) -> None:
                 listen=lobby.address.host * (len({c.local_address for c in channels}) > 1),
             )
             ranks = stack.enter_context(Ranks(placement))
-            Watch(ranks, channels, True, request.silence, say).run()
+            if isinstance(again := Watch(ranks, channels, True, request.silence, say).run(), Again):
+                say(describe_restart(again.reason))
+                log.said(describe_restart(again.reason))
+                store = _open_store()  # the old one holds the keys of the first attempt
+                joiners.store_port = store.port
+                # The joiners are told first, or they would take their ranks' end for a failure.
+                start = joiners.restart(again.reason)
+                ranks.end_for_restart()
+                placement = replace(placement, start=start, store_port=store.port)
+                ranks = stack.enter_context(Ranks(placement))
+                Watch(ranks, channels, True, request.silence, say).run()
 
 
 def _list_files(request: Hosting, options: Sequence[str]) -> Bundle:
@@ -159,12 +176,14 @@ def _before_torch() -> None:
         os.environ.setdefault(name, value)
 
 
-def _check_method(method: str | None) -> None:
-    if method is not None:
+def _check_method(method: str | None, parts: str | None) -> None:
+    if method is not None or parts is not None:
         _before_torch()
-        from thinwire.run._unedited.rank import check_method
+        from thinwire.run._unedited.rank import check_method, check_parts
 
-        check_method(method)
+        check_method(method or "auto")
+        if parts is not None:
+            check_parts(parts, method, None)
 
 
 def _open_store() -> Any:
@@ -212,6 +231,7 @@ class _Joiners:
         self._given: dict[Channel, Bundle] = {}
         self._gathering = threading.Event()
         self._started = False
+        self._starts: list[Start] = []
         self.store_port = 0
 
     def channels(self) -> list[Channel]:
@@ -341,9 +361,11 @@ class _Joiners:
     def _start(self, channels: list[Channel], own: Ready) -> Start:
         hosts = [own, *(self._ready[channel] for channel in channels)]
         first_ranks = [0, *itertools.accumulate(ready.processes for ready in hosts)]
+        if self._request.parts is not None:
+            parse_rank_parts(self._request.parts, first_ranks[-1])
         hash_seed = _common_seed("PYTHONHASHSEED")
         seed = _common_seed("THINWIRE_SEED")
-        starts = [
+        self._starts = starts = [
             Start(
                 host=host,
                 names=[self._lobby.name, *(channel.peer for channel in channels)],
@@ -363,4 +385,11 @@ class _Joiners:
             channel.send(start)
         say(describe_start(starts[0]))
         log.note(describe_start(starts[0]))
+        return starts[0]
+
+    def restart(self, reason: str) -> Start:
+        """Have the joiners start their ranks again. Returns the first host's own place."""
+        starts = [msgspec.structs.replace(start, restart_reason=reason) for start in self._starts]
+        for channel, start in zip(self.channels(), starts[1:], strict=True):
+            channel.send(start)
         return starts[0]

@@ -13,7 +13,7 @@ from functools import partial
 
 from thinwire._base import log
 from thinwire._base.installing import refuse_old_torch
-from thinwire._base.printing import say
+from thinwire._base.printing import printable, say
 from thinwire._base.system.awake import staying_awake
 from thinwire._base.system.sockets import keep_alive
 from thinwire.errors import InputError
@@ -27,7 +27,7 @@ from thinwire.hosts._meeting.staying import pair, stay
 from thinwire.hosts._messages import Ready, Start
 from thinwire.hosts._ranks.ranks import Placement, Ranks, check_processes, lasting, readiness
 from thinwire.hosts._ranks.tunnel import Tunnel
-from thinwire.hosts._ranks.watch import TRUST, Watch, describe_start, telling
+from thinwire.hosts._ranks.watch import TRUST, Watch, describe_restart, describe_start, telling
 from thinwire.hosts._share.command import outside_command, without_python
 from thinwire.hosts._share.helping import help_run
 from thinwire.hosts._version import code_version
@@ -119,15 +119,19 @@ def _run_ranks(entrance: Entrance, ready: Ready, name: str) -> None:
         log.note(describe_start(start))
         keep_alive(channel.socket, lasting(start.silence))
         call_store = partial(_call_store, invitation, address, start.silence)
-        tunnel = Tunnel(call_store, expected=2 * processes)  # torch may clone its store
-        # In a thread: on a link that is down, the tunnel may still be calling.
-        stack.callback(threading.Thread(target=tunnel.close, daemon=True).start)
+
+        def open_tunnel() -> int:
+            tunnel = Tunnel(call_store, expected=2 * processes)  # torch may clone its store
+            # In a thread: on a link that is down, the tunnel may still be calling.
+            stack.callback(threading.Thread(target=tunnel.close, daemon=True).start)
+            return tunnel.port
+
         placement = Placement(
             start=start,
             command=entrance.receiver.words,
             folder=entrance.receiver.folder,
             keys=invitation.keys,
-            store_port=tunnel.port,
+            store_port=open_tunnel(),
             address=os.environ.get("THINWIRE_INTERFACE") or channel.local_address,
             ports=_ports(start, processes, stack),
             first_address=channel.socket.getpeername()[0],
@@ -137,7 +141,13 @@ def _run_ranks(entrance: Entrance, ready: Ready, name: str) -> None:
         stack.callback((over := threading.Event()).set)
         probe = partial(_probe, channel, invitation, address, start.host, over)
         threading.Thread(target=probe, daemon=True).start()
-        Watch(ranks, [channel], False, start.silence, say).run()
+        if isinstance(again := Watch(ranks, [channel], False, start.silence, say).run(), Start):
+            say(describe_restart(printable(again.restart_reason)))
+            ranks.end_for_restart()
+            # The first tunnel's spare connections lead to the store of the first attempt.
+            placement = replace(placement, start=again, store_port=open_tunnel())
+            ranks = stack.enter_context(Ranks(placement))
+            Watch(ranks, [channel], False, start.silence, say).run()
     say(f"the run has ended well. Its results are on {start.names[0]}")
 
 

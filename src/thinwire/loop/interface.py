@@ -4,6 +4,8 @@ This is no part of thinwire's public API. `tests/test_layers.py` keeps the other
 """
 
 from thinwire.loop.auto._following import times_differ
+from thinwire.loop.batches._guards import single_numbers
+from thinwire.loop.batches._unequal import UnequalBatches
 from thinwire.loop.core._control import Control
 from thinwire.loop.core._generators import Generators
 from thinwire.loop.core._loop import Loop
@@ -77,6 +79,7 @@ __all__ = [
     "Schedule",
     "ShardedLoader",
     "Training",
+    "UnequalBatches",
     "UnequalDataWarning",
     "Unsuited",
     "VirtualSink",
@@ -120,6 +123,7 @@ __all__ = [
     "schedulers_of",
     "sharded_loaders",
     "share",
+    "single_numbers",
     "start_journal",
     "tell_epoch",
     "tell_of_equal_steps",

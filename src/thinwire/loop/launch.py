@@ -15,11 +15,12 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, NoReturn, Protocol
 
 from torch import nn
 
 from thinwire._base.advice import advise_flags
+from thinwire._base.parts import Parts
 from thinwire.methods import Method, load_method
 from thinwire.methods.table import resolve_alias
 
@@ -41,6 +42,22 @@ class Role(Protocol):
 
     def skip_checkpoint(self) -> None:
         """The script has called `tw.save` or `tw.load`, whose work is the server's."""
+        ...
+
+
+class Restarting(Protocol):
+    """A launcher that can start all ranks again with equal batches, if unequal ones fail."""
+
+    def allow(self) -> None:
+        """The trial of unequal batches begins, so any failure of a rank asks for a restart."""
+        ...
+
+    def forbid(self) -> None:
+        """The trial is over, and a failure ends the run."""
+        ...
+
+    def request(self, reason: str) -> NoReturn:
+        """Ask for the restart, and wait until the launcher ends this process."""
         ...
 
 
@@ -67,6 +84,8 @@ class Launch:
         on_end: called on the first rank of each host when such a training has ended.
         same_samples: says whether the ranks together train on as many samples as one host would,
             or None if that is unknown.
+        parts: the ranks' shares of each batch, as `--parts` gives them; None without the flag.
+        restart: under `run --hosts`, until it has been used; otherwise None.
     """
 
     method: str | None = None
@@ -78,6 +97,13 @@ class Launch:
     quiet: bool = False
     on_end: Callable[[Ending], None] = lambda ending: None
     same_samples: Callable[[], bool | None] = lambda: None
+    parts: Parts | None = None
+    restart: Restarting | None = None
+
+    @property
+    def fixes_shares(self) -> bool:
+        """Whether the user has given each rank's share, so that no steps go by speed."""
+        return isinstance(self.parts, tuple)
 
     def method_for(
         self, own: str | Method, settings: Mapping[str, Any]

@@ -72,9 +72,12 @@ class AdaComm(Method):
         first = w.remember("first_loss", torch.tensor(0.0, device="cpu"), ranks="alike")
         losses = w.remember("losses", torch.tensor(0.0, device="cpu"), ranks="sum")
         counted = w.remember("counted", torch.tensor(0.0, device="cpu"), ranks="sum")
-        share = w.plan.shares[w.rank] / w.plan.global_batch
+
+        def own_share() -> float:  # a script's shares may change
+            return w.plan.shares[w.rank] / w.plan.global_batch
 
         def average(step: int) -> None:
+            share = own_share()
             with w.phase("apply"):
                 w.params.copy_(w.all_reduce_(for_mean(w.params, w.size, share) * share))
             w.evaluate(step)
@@ -87,8 +90,8 @@ class AdaComm(Method):
         for step, batch in enumerate(w.batches(), start=w.steps + 1):
             w.apply(w.gradient(batch))
             if not math.isnan(w.loss):
-                losses += share * w.loss
-                counted += share
+                losses += own_share() * w.loss
+                counted += own_share()
             if (step - checked) % length:
                 continue
             average(step)

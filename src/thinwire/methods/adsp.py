@@ -281,7 +281,7 @@ class _Rule(ChangesRule):
         if self._method.local == "steps":
             self.add(worker, message, share)
         else:
-            self.center.apply(message.tensors[0] * share)
+            self.center.apply(message.tensors[0] * (share * message.weight))
             self.spend_passes(3)
         if not self._method.check:
             self._scale_check(worker, message.numbers["cycle"])

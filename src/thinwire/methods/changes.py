@@ -159,6 +159,7 @@ class ChangesRule(Rule):
 
     def add(self, worker: int, message: Message, share: float) -> None:
         """Add a multiple of a commit's change to the model."""
+        share *= message.weight
         if worker in self._copies and self._copies[worker].stamp != message.numbers["stamp"]:
             del self._copies[worker]
         if len(message.tensors) == 1:

@@ -78,7 +78,6 @@ def local_rounds(
             own = done * split_batch(every * w.size, speeds, w.size)[w.rank] // every
             # After no steps at all, a worker would take its own weights for the global model.
             w.keep_pace(done, max(own, done > 0), (length, steps[w.rank]))
-        samples = [h * b for h, b in zip(steps, w.plan.shares, strict=True)]
         for taken, batch in enumerate(w.batches(steps[w.rank]), start=1):
             step = done + (taken * length - 1) // steps[w.rank]
             w.apply(w.gradient(batch), ramped(lr_scale, lr_ramp, step))
@@ -86,6 +85,7 @@ def local_rounds(
                 stepped()
         if w.plan.steps == done and not done % every:  # a user's loop ended with the round before
             return
+        samples = [h * b for h, b in zip(steps, w.plan.shares, strict=True)]
         done, total = min(done + length, w.plan.steps), sum(samples)
         yield Round(done=done, shares=tuple(each / total for each in samples))
         w.evaluate(done)

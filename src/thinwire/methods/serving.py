@@ -13,7 +13,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Protocol, TypeAlias
+from typing import Any, ClassVar, Protocol, TypeAlias, runtime_checkable
 
 import torch
 
@@ -37,11 +37,14 @@ class Message:
             writes later, so a transport copies or sends them at once.
         numbers: by name; "samples" is reserved for the transport.
         samples: that the worker has used since its last commit; the transport fills it in.
+        weight: the size of the worker's batches over the mean size, where a script's ranks have
+            unequal ones; the transport fills it in.
     """
 
     tensors: tuple[torch.Tensor, ...]
     numbers: Mapping[str, float] = field(default_factory=dict)
     samples: int = 0
+    weight: float = 1.0
 
 
 Replies: TypeAlias = dict[int, Message]
@@ -259,6 +262,17 @@ def step_away(w: Worker) -> None:
     w.send(w.size, torch.empty(0, device="cpu"), "commit", away=1)
 
 
+@runtime_checkable
+class WeighsUpdates(Protocol):
+    """The server's body in a script, whose ranks' batches may be unequal.
+
+    Attributes:
+        update_weights: each rank's `Message.weight`; none while the batches are equal.
+    """
+
+    update_weights: tuple[float, ...]
+
+
 class _Client:
     """A rank's connection to the server. An empty tensor means "done" in both directions."""
 
@@ -296,6 +310,7 @@ def _drive(s: Server, rule: Rule, local_steps: bool) -> None:
     waiting: dict[int, None] = {}
     ended: list[int] = []
     meetings = Meetings()
+    weighing = s.replica if isinstance(s.replica, WeighsUpdates) else None
     s.evaluate(samples)
     while working:
         came = s.receive(ANY, "commit")
@@ -315,7 +330,9 @@ def _drive(s: Server, rule: Rule, local_steps: bool) -> None:
             rule.progress = meetings.progress
             used = int(numbers.pop("samples", s.plan.shares[rank]))
             tensors = tuple(x.to(s.params.device) for x in came.tensors)
-            replies = rule.commit(rank, Message(tensors, numbers, used))
+            weights = weighing.update_weights if weighing else ()
+            weight = weights[rank] if weights else 1.0
+            replies = rule.commit(rank, Message(tensors, numbers, used, weight))
             samples += used
             s.evaluate(samples, final=samples >= s.plan.samples)
         over = samples >= s.plan.samples

@@ -29,6 +29,7 @@ from thinwire.run._unedited.failure import (
     STARTED_FILE,
     read_failure,
 )
+from thinwire.run._unedited.restart import EQUAL_BATCHES, TRIAL_FILE, discard_record
 from thinwire.wire._address import host_id
 from thinwire.wire.keys import TOKEN, TOKEN_FILE, Keys
 
@@ -177,6 +178,7 @@ class Ranks:
         self._errors = Scratch()
         self._started = self._errors.path / "started"
         self._lost = self._errors.path / "lost"
+        self._trial = self._errors.path / "trial"
         command = [*RANK, *placement.command]
         try:
             for index in range(start.processes[start.host]):
@@ -185,6 +187,8 @@ class Ranks:
                     STARTED_FILE: str(self._started),
                     LOST_FILE: str(self._lost),
                     LOG_FILE: log.path(),
+                    TRIAL_FILE: "" if start.restart_reason else str(self._trial),
+                    EQUAL_BATCHES: "1" if start.restart_reason else "",
                 }
                 self._trees.append(ProcessTree(command, env=variables, cwd=placement.folder))
         except BaseException:
@@ -201,6 +205,23 @@ class Ranks:
         finally:
             end_trees(self._trees)
             self._errors.remove()
+
+    def end_for_restart(self) -> None:
+        """Kill the ranks, and leave no record of this attempt. At SIGTERM a script might save a
+        checkpoint, from which the next attempt would resume."""
+        for tree in self._trees:
+            tree.kill()
+        discard_record(self._trial)
+
+    @property
+    def is_on_trial(self) -> bool:
+        """Whether unequal batches are being tried, so that a failure calls for a restart."""
+        return self._trial.exists()
+
+    @property
+    def is_restarted(self) -> bool:
+        """Whether this is the second attempt, with equal batches."""
+        return bool(self._placement.start.restart_reason)
 
     @property
     def done(self) -> bool:

@@ -10,11 +10,12 @@ from types import FrameType
 
 from thinwire._base import log
 from thinwire._base.interrupts import handling
+from thinwire._base.printing import printable
 from thinwire._base.system.signals import unignored_endings
 from thinwire.errors import ThinwireError
 from thinwire.hosts._channel import Channel, EndedError, LeftError
 from thinwire.hosts._files.listing import counted
-from thinwire.hosts._messages import Alive, Done, Note, Start
+from thinwire.hosts._messages import Again, Alive, Done, Note, Start
 from thinwire.hosts._ranks.ranks import Ranks
 
 NOTICE = 10.0
@@ -34,6 +35,14 @@ def describe_start(start: Start) -> str:
     hosts = zip(start.names, start.processes, start.devices, strict=True)
     return "starting " + ", ".join(
         f"{counted(count, 'rank')} on {name} ({devices})" for name, count, devices in hosts
+    )
+
+
+def describe_restart(reason: str) -> str:
+    """The line that says why the ranks start again."""
+    return (
+        f"the script doesn't bear unequal batches, so it starts again with equal ones: {reason}. "
+        "--parts equal saves this trial"
     )
 
 
@@ -93,10 +102,20 @@ class Watch:
         self._silence, self._say = silence, say
         self._running = list(channels)
         self._own_failure: EndedError | None = None
+        self._restart: Again | Start | None = None
+        self._has_asked = False
         self._silent: dict[Channel, float] = {}
 
-    def run(self) -> None:
-        """Return when the ranks of all hosts have ended well. Otherwise raise an `EndedError`."""
+    def run(self) -> Again | Start | None:
+        """Watch until the ranks of all hosts have ended well, or must start again.
+
+        Returns:
+            None after a good end. For a restart, the first host gets the reason, and a joiner its
+            new place.
+
+        Raises:
+            EndedError: the run has ended in any other way.
+        """
         try:
             self._watch()
         except EndedError as error:
@@ -108,6 +127,7 @@ class Watch:
             self._go_on_alone(error)
             if is_own:
                 raise
+        return self._restart
 
     def _go_on_alone(self, loss: EndedError) -> None:
         """Only the ranks know whether they still need the others. If so, they save and fail."""
@@ -128,6 +148,8 @@ class Watch:
             for channel in list(self._running):  # one that is done may leave
                 self._listen(channel)
             self._check_ranks()
+            if self._restart is not None:
+                return
             are_done = self._ranks.done
             records = log.follow()
             if not self._is_first:
@@ -145,16 +167,37 @@ class Watch:
             self._send_all(Done())
 
     def _check_ranks(self) -> None:
-        if failure := self._ranks.failure():
-            error = self._own_failure = EndedError(failure[0])
-            error.exit_code = failure[1]
-            raise error
+        if self._restart is not None or self._has_asked or not (failure := self._ranks.failure()):
+            return
+        if self._ranks.is_on_trial and self._may_restart:
+            again = Again(reason=failure[0].replace(" failed: ", ": ", 1))
+            if self._is_first:
+                self._restart = again
+            else:
+                self._channels[0].send(again)
+                self._has_asked = True
+            return
+        error = self._own_failure = EndedError(failure[0])
+        error.exit_code = failure[1]
+        raise error
+
+    @property
+    def _may_restart(self) -> bool:
+        return len(self._running) == len(self._channels)  # a host that is done may have left
 
     def _listen(self, channel: Channel) -> None:
         now = time.monotonic()  # before the poll, or this host's own sleep would count as silence
         while (message := channel.poll()) is not None:
             if isinstance(message, Note):
                 self._say(message.text)
+            elif isinstance(message, Start) and not self._is_first:
+                self._restart = message
+                return
+            # A request may cross the answer to another host's.
+            elif isinstance(message, Again) and self._is_first and not self._ranks.is_restarted:
+                if not self._may_restart:
+                    raise EndedError(printable(message.reason))
+                self._restart = self._restart or Again(reason=printable(message.reason))
             elif isinstance(message, Done) and channel in self._running:
                 self._running.remove(channel)
                 return

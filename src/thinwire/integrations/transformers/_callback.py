@@ -154,6 +154,7 @@ class _RankEvents(TrainerCallback):
         if auto or not hook.method.traits.lockstep:  # or local steps would wait for token counts
             hook.undo.callback(substitute(AVERAGE_TOKENS, False, on=args))
         may_deal = (auto or hook.method.follows_speed) and not pacing_hint(loader)
+        may_deal = may_deal and not current_launch().fixes_shares
         self._steps = TrainerSteps(trainer, hook, may_deal)
         if isinstance(hook, LoopHook) and (hook.method.paced or may_deal):
             self._paced = PacedTrainer(

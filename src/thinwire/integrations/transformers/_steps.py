@@ -16,7 +16,7 @@ import torch
 from thinwire._base.patching import patch
 from thinwire._base.torch_internals import may_be_compiled, tree_leaves, tree_map_only
 from thinwire.integrations.transformers._internals import wrap, wrap_step
-from thinwire.loop.interface import AbstractHook, LoopHook, between_rounds
+from thinwire.loop.interface import AbstractHook, LoopHook, between_rounds, single_numbers
 from thinwire.methods import StreamingDiLoCo
 
 _ONLY_LOGGING = ("transformers.", "trl.", "thinwire.")
@@ -156,7 +156,8 @@ class TrainerSteps:
         if not (torch.is_tensor(loss) and loss.dim() == 0 and loss.dtype == torch.float32):
             return plain(loss, *args, **kwargs)
         own = torch.stack([loss, loss.new_tensor(float(trainer.current_flos))])
-        losses, operations = plain(own, *args, **kwargs).view(-1, 2).unbind(1)
+        with single_numbers():
+            losses, operations = plain(own, *args, **kwargs).view(-1, 2).unbind(1)
         trainer.state.total_flos += operations.sum().item()
         trainer.current_flos, self._counted_at = 0, trainer.state.global_step
         return losses

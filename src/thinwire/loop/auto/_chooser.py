@@ -58,6 +58,7 @@ class Chooser:
         self.shown_every: Sequence[int] = ()
         self.gathered_every: Sequence[int] = ()
         self.by_rounds = False
+        self._batch_factor: float | None = None
         self._gather = self._first.control.gather("auto")
         self._local_steps = self._surveyed = self._in_step = False
         self._stepped: set[Loop] = set()
@@ -113,6 +114,12 @@ class Chooser:
         if self._following is not None and self._first.steps not in self._shown[-1:]:
             self._shown.append(self._first.steps)
 
+    def follow_shares(self, factor: float | None) -> None:
+        """See `Choosing`."""
+        if factor is None and self._batch_factor is not None and self._following is not None:
+            self._following.postponed = "the batches are equal again"  # so steps may go by speed
+        self._batch_factor = factor
+
     def on_forward(self) -> None:
         """See `Choosing`. Evaluating, logging and saving between two steps aren't timed."""
         skipped = self._surveyed and not self._stepped
@@ -166,7 +173,7 @@ class Chooser:
         self._stop_loading()
         with self._first.aside():
             # The median of the last five ignores up to four slow steps of warm-up.
-            if survey := self._survey(self._timer.median(5)):
+            if survey := self._survey(self._timer.median(5) * (self._batch_factor or 1.0)):
                 self._choose(*survey)
 
     def leave(self) -> None:
@@ -345,7 +352,8 @@ class Chooser:
 
     @property
     def _is_hindered(self) -> bool:
-        return bool(self.pacing_hint) and self._auto.pace != "equal"
+        may_go_by_speed = self._auto.pace != "equal" and self._batch_factor is None
+        return bool(self.pacing_hint) and may_go_by_speed
 
     def _advise(self, situation: Situation, spare_bytes: float) -> Advice:
         has_model = all(loop.worker.models for loop in self._loops)
@@ -417,7 +425,7 @@ class Chooser:
             latency=latency,
             exchange=exchange,
             pass_time=byte_time * 4 * numel,
-            by_speed=self._auto.pace != "equal" and not any(hints),
+            by_speed=self._auto.pace != "equal" and not (any(hints) or self._batch_factor),
             hosts=comm.hosts,
             inside=inside,
             varying=not comm.simulated,

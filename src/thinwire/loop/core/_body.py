@@ -55,6 +55,7 @@ class LoopBody:
         place: where the script is, for a server that must not block the script's barriers.
         in_step: whether all ranks of a method by speed are known to pass this step number.
         journal: the loop's journal, if it has one.
+        weighs_updates: whether the method takes local steps, and so gets `weigh_updates`' sizes.
         served: the copies of the model that the servers in this process train.
         timed: whether anybody reads where the program's time goes.
         after_exchange: called before each step of the optimizer.
@@ -78,6 +79,9 @@ class LoopBody:
         self.done = 0
         self.place = Place(0)
         self.in_step = False
+        self.weighs_updates = False
+        self._sizes: tuple[int, ...] = ()
+        self._next_sizes: tuple[int, tuple[int, ...]] | None = None
         self._loss: Any = math.nan
         self.comm = comm
         self.overlap = overlap
@@ -122,12 +126,38 @@ class LoopBody:
 
         The batch is a stand-in without data that counts as one sample.
         """
+        if self._next_sizes is not None or self._sizes:
+            self._follow_sizes(step)
         request = self._pause(State.BETWEEN_STEPS)
         self._gradient_ready = request not in (Request.FORWARD, Request.END)
         if request is not Request.END:
             return self._batch
         self.plan = replace(self.plan, steps=step)
         return None
+
+    def weigh_updates(self, sizes: tuple[int, ...], step: int) -> None:
+        """Let the ranks' local steps count by their batches' sizes, or without sizes alike.
+
+        All ranks give the same arguments, or the weights of an average wouldn't add up to 1.
+
+        Args:
+            sizes: each rank's samples.
+            step: the first step for which that holds, counted from 0. It hasn't begun.
+        """
+        self._next_sizes = step, sizes
+
+    def _follow_sizes(self, step: int) -> None:
+        if self._next_sizes is not None and step >= self._next_sizes[0]:
+            self._sizes = self._next_sizes[1]
+            self._next_sizes = None
+        sizes = (self._sizes if self.weighs_updates else ()) or (1,) * self.comm.size
+        if self.comm.num_servers:  # whose count of samples stays one for each step
+            weights = tuple(size * len(sizes) / sum(sizes) for size in sizes)
+            for served in self.served:
+                served.update_weights = weights
+        elif sizes != self.plan.shares:
+            self.plan = replace(self.plan, shares=sizes)
+            self._batch = replace(self._batch, weight=sizes[self.comm.rank] / sum(sizes))
 
     @property
     def _phases(self) -> Phases | None:
@@ -280,9 +310,11 @@ class ServedBody:
     Attributes:
         comm: the server's endpoint, which is charged with the steps.
         journal: the loop's journal, if it has one.
+        update_weights: see `WeighsUpdates`.
     """
 
     comm: Comm
+    update_weights: tuple[float, ...] = ()
     journal: Journal | None = None
 
     def __init__(self, flat: Flat, plan: Plan, optimizer: torch.optim.Optimizer):

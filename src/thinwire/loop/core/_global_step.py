@@ -20,9 +20,13 @@ class GlobalStep:
         runner: gives the runner, whose count a snapshot stores. A served worker replaces it.
         body: shows the place to the method.
         in_rounds: whether steps are allowed only in rounds by speed.
+
+    Attributes:
+        has_gone_by_speed: whether any stretch of steps by speed has begun.
     """
 
     def __init__(self, runner: Callable[[], Runner], body: LoopBody, in_rounds: bool):
+        self.has_gone_by_speed = False
         self._runner = runner
         self._body = body
         self._stride = None if in_rounds else 1
@@ -74,6 +78,7 @@ class GlobalStep:
             length: the steps of the whole training, or 0 to keep what the server knows.
             steps: the global steps of the stretch, if it has a fixed number.
         """
+        self.has_gone_by_speed = True
         place = Place(self.done, stride, length=length or self._body.place.length)
         self._body.place = place if steps is None else place._replace(until=self.done + steps)
 

@@ -57,7 +57,7 @@ from thinwire.loop.core._refuse import (
 )
 from thinwire.loop.core._settings import adopt, settings_of
 from thinwire.loop.core._states import Request, State
-from thinwire.loop.core._steps import GradientRules, StepAgreement
+from thinwire.loop.core._steps import GradientRules, StepAgreement, takes_local_steps
 from thinwire.loop.core._unequal_lengths import AbstractJoin, start_join
 from thinwire.loop.core._unfreezing import can_unfreeze, refuse_unfreezing, take_in_unfrozen
 from thinwire.loop.data._checks import FirstBatchCheck, own_samples, watch_samplers
@@ -114,6 +114,10 @@ class Choosing(Protocol):
     def shown(self) -> None:
         """The script has asked for one model, maybe on this rank only. Doesn't block."""
 
+    def follow_shares(self, factor: float | None) -> None:
+        """This rank's batches are about to have so many times the script's size, in place of steps
+        by speed. With None they are equal again."""
+
     def after_round(self) -> None:
         """A round of steps by speed has ended."""
 
@@ -169,6 +173,7 @@ class Loop:
         passes: training forward passes so far, where they are watched.
         length: knows the steps of the whole training, as far as they can be known.
         samples: the size of this rank's data set, if the script has given it.
+        has_unequal_batches: whether the ranks' batches differ, so that their steps must not.
         inside_ddp: whether a hook has muted a DistributedDataParallel around the model.
         before_step: called first in `optimizer.step()` and in an early exchange.
         after_step: called after each step.
@@ -204,6 +209,7 @@ class Loop:
         self.length = TrainingLength(optimizer, comm.size, lambda: self.steps)
         self.passes = self.lead = 0
         self.samples: int | None = None
+        self.has_unequal_batches = False
         self.inside_ddp = False
 
         self.before_step: list[Callable[[], None]] = []
@@ -233,6 +239,7 @@ class Loop:
         if method.traits.kind == "overlapped":
             self._overlap = Overlap(model, flat, comm, rules.accumulate, method.exact)
         self.body = LoopBody(model, flat, self._plan, comm, self._optimizer_patch, self._overlap)
+        self.body.weighs_updates = takes_local_steps(method)
         self.runner = Runner(method, self.body)
         self.global_step = GlobalStep(lambda: self.runner, self.body, method.paced)
         self._first_batches = FirstBatchCheck(comm, method.traits.lockstep)
@@ -386,6 +393,7 @@ class Loop:
             self.global_step.count_each()
         self.cautions.follow(method, guessed=self.chooser is not None and not self.length.told)
         self.body.after_exchange = self._in_lockstep if method.traits.lockstep else []
+        self.body.weighs_updates = takes_local_steps(method)
         self.decisions.follow(method)
         self.runner.switch(method)
 

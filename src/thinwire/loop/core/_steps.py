@@ -14,6 +14,7 @@ from thinwire._base.flat import Flat, digest, is_finite
 from thinwire.errors import InputError, nearest
 from thinwire.loop.core._control import AbstractGather, Control, OwnGather
 from thinwire.methods import Method
+from thinwire.methods.serving import Served
 
 _ON_ALL_RANKS = {
     "weight": "calls tw.weigh()",
@@ -331,6 +332,11 @@ def _steps_locally(method: Method) -> bool:
     """Whether each rank updates its own model between exchanges, as in rounds and gossip."""
     own_models = not method.traits.lockstep and method.traits.evaluate_at == "call"
     return own_models and (method.period > 1 or not method.num_servers)
+
+
+def takes_local_steps(method: Method) -> bool:
+    """Whether a rank's own optimizer makes the updates that travel, also to a server."""
+    return method.local_steps if isinstance(method, Served) else _steps_locally(method)
 
 
 def check_scales(scales: Sequence[float | None]) -> None:

@@ -80,6 +80,10 @@ class StepTimer:
         whose workers deliver in bursts."""
         return statistics.median(self.seconds[-last:]) + statistics.fmean(self._loaded[-last:])
 
+    def least(self) -> float:
+        """The same with the shortest step, in which nothing else has disturbed the rank."""
+        return min(self.seconds) + statistics.fmean(self._loaded)
+
     def mean(self) -> float:
         """The mean time, without rare long pauses. It suits steps that include their loading."""
         longest = _RARE_PAUSE * statistics.median(self.seconds)

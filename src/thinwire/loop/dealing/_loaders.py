@@ -125,6 +125,8 @@ def _why_not(training: Training, loader: Any, passes: int) -> str:
     comm, sampler = training.loops[0].comm, loader.batch_sampler.sampler
     if list(running) != training.loops:
         return "the script trains several models"
+    if training.loops[0].has_unequal_batches and training.on_demand is not None:
+        return "their batches have unequal sizes instead"
     if (sampler.rank, sampler.num_replicas) != (comm.rank, comm.size):
         return "the DistributedSampler doesn't divide the data among all ranks"
     if len(loader) <= (1 + WATCHED) * passes and not training.has_dealt:

@@ -12,6 +12,7 @@ from thinwire.loop.core._loop import Loop
 from thinwire.loop.dealing._by_rounds import ByRounds
 from thinwire.loop.dealing._on_demand import OnDemand
 from thinwire.loop.dealing._peers import Peers
+from thinwire.loop.launch import current_launch
 from thinwire.loop.pacing import Pacer
 from thinwire.methods import Method
 
@@ -26,9 +27,15 @@ LEFT_EARLY = "a rank has left the loop early, so they may not end together"
 
 def tell_of_equal_steps(method: Method, reason: str) -> None:
     """Say that a method for uneven machines can't deal this script's batches."""
+    launch = current_launch()
+    if launch.fixes_shares:
+        return
+    outcome = ", so the slowest sets the pace"
+    if launch.parts == "auto" or (launch.parts is None and launch.restart is not None):
+        outcome = ", and faster ones get larger batches if the loop allows that"
     tell(
         f"{type(method).__name__} can't give faster ranks more batches, because {reason}. All "
-        "ranks take equally many steps, so the slowest sets the pace"
+        f"ranks take equally many steps{outcome}"
     )
 
 

@@ -22,7 +22,7 @@ from thinwire.loop.core._running import at_exit
 from thinwire.loop.hooks._wrappers import ranks_of
 from thinwire.loop.record._journal import Values
 from thinwire.loop.shared._files import end_last_watch
-from thinwire.methods import SSGD, Method
+from thinwire.methods import SSGD, Auto, Method
 from thinwire.methods.harm import Cautions
 
 _FORMAT = 1
@@ -54,6 +54,7 @@ class AbstractHook(ABC):
         model: the module inside the wrappers.
         length: steps of the whole training, where the method works on buckets; 0 if unknown.
         bare_name: the method's name, if it has no settings and gets those that suit the training.
+        goes_by_speed: whether the method that was asked for gives faster ranks more work.
         comm: this rank's endpoint; its `meter` counts what is sent.
         before_training: called before each training forward pass of a script's own loop.
         undo: takes what is to be undone when the hook closes.
@@ -71,6 +72,9 @@ class AbstractHook(ABC):
         self._method, self._ddp, self._options = method, ddp, dict(options or {})
         self.loops: list[Loop] = []
         self.bare_name = ""
+        self.goes_by_speed = (
+            method.pace != "equal" if isinstance(method, Auto) else method.follows_speed
+        )
         self.model, self.length = model, 0
         self.before_training: Callable[[], None] = lambda: None
         self.undo = contextlib.ExitStack()
@@ -133,6 +137,10 @@ class AbstractHook(ABC):
     @abstractmethod
     def log(self, values: Values) -> None:
         """See `thinwire.log`."""
+
+    @abstractmethod
+    def say(self, text: str) -> None:
+        """Print a line on each host, and record it. All ranks call."""
 
     @abstractmethod
     def _state(self, copy: bool) -> Any:

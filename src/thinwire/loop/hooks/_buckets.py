@@ -194,6 +194,7 @@ class DDPHook(AbstractHook):
 
     Attributes:
         journal: under `thinwire run`, and rank 0's on the virtual cluster; otherwise None.
+        before_wait: called when the backward pass is queued, before its exchange is waited for.
     """
 
     def __init__(
@@ -207,6 +208,7 @@ class DDPHook(AbstractHook):
         super().__init__(method, nn.Module() if model is None else model, ddp, options)
         self.comm = comm
         self.journal: Journal | None = None
+        self.before_wait: Callable[[], None] = lambda: None
         self._memories = _ErrorMemories()
         self._step = 0
         self._pending: list[Future] = []
@@ -346,6 +348,7 @@ class DDPHook(AbstractHook):
         return exchange
 
     def _write_back(self) -> None:
+        self.before_wait()
         pending, self._pending = self._pending, []
         for future in pending:
             with self.comm.phase("wait"):
@@ -391,6 +394,13 @@ class DDPHook(AbstractHook):
         """See `AbstractHook`."""
         if self.journal is not None:
             self.journal.log(self._step, values)
+
+    def say(self, text: str) -> None:
+        """See `AbstractHook`."""
+        if self.comm.rank == 0 and not self.comm.simulated:
+            tell(text)  # the virtual cluster prints the record's notes itself
+        if self.journal is not None:
+            self.journal.note(text)
 
     def _state(self, copy: bool) -> Any:
         self._settle_step()

@@ -137,6 +137,7 @@ def fall_back(
         # The script's own hook, and a smaller group, go on by torch.distributed.
         sends = ddp is not None and whole_world and not has_other_hook(ddp)
         hooks.append(hook_of(model) or bucket_hook(SSGD(), model, ddp, False, network, sends))
+        hooks[-1].goes_by_speed = hook.goes_by_speed
         if compare and whole_world:
             ignored = getattr(model, DDP_IGNORED, ())
             weights = {name: x for name, x in named_weights(model) if name not in ignored}

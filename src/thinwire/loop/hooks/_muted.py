@@ -150,6 +150,10 @@ class LoopHook(AbstractHook):
         for loop in self.loops:
             loop.log(values)
 
+    def say(self, text: str) -> None:
+        """See `AbstractHook`."""
+        self.loops[0].say(text)
+
     # One model for all ranks.
 
     def shared(self) -> contextlib.AbstractContextManager[None]:

@@ -113,6 +113,8 @@ def closing_line(
     ranks = [rank for host in hosts for rank in host.ranks]
     samples, seconds = sum(rank.samples for rank in ranks), max(rank.elapsed for rank in ranks)
     sent = f"{size_words(sum(rank.sent for rank in ranks))} were sent."
+    if not is_split:
+        sent = f"{_shares_words(ranks)}{sent}"
     fastest = min(hosts, key=lambda host: host.seconds_alone(samples))
     alone = fastest.seconds_alone(samples)
     if not seconds or alone == float("inf"):
@@ -142,6 +144,15 @@ def closing_line(
             f"{percent_words(fastest.waiting)} of the time."
         )
     return f"{text} {sent}"
+
+
+def _shares_words(ranks: Sequence[Counters]) -> str:
+    """Each rank's share of the samples as a sentence, unless they are about equal."""
+    samples = [rank.samples for rank in ranks]
+    if max(samples) <= _HELPS * min(samples):
+        return ""
+    shares = [percent_words(own / sum(samples)) for own in samples]
+    return f"The ranks' shares of the samples were {join_words(shares)}. "
 
 
 def untimed_line(ranks: Sequence[Counters]) -> str:

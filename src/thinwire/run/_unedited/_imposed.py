@@ -20,13 +20,15 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from thinwire._base.advice import advise_flags
 from thinwire._base.importing import when_imported
+from thinwire._base.parts import Parts
 from thinwire._base.patching import patch
 from thinwire._base.torch_internals import DDP_IGNORED
-from thinwire.loop import ddp_hook, keep_frozen, log, rank
+from thinwire.loop import ddp_hook, keep_frozen, log, rank, size
 from thinwire.loop.interface import (
     NO_OPTIMIZER,
     AbstractHook,
     DealtLoaders,
+    UnequalBatches,
     Unsuited,
     accept_fallback,
     check_world,
@@ -47,33 +49,43 @@ from thinwire.run._unedited._frameworks import LIGHTNINGS, when_trainer_imported
 from thinwire.run.settings import MethodSpec
 
 
-def impose(spec: MethodSpec, on_start: Callable[[nn.Module], None]) -> None:
+def impose(
+    spec: MethodSpec, on_start: Callable[[nn.Module], None], parts: Parts | None = "equal"
+) -> UnequalBatches | None:
     """Have the script that runs next in this process train with a method.
 
     Args:
         spec: the method.
         on_start: called with the model whenever the method has begun to train one.
+        parts: the ranks' shares of each batch; None for the default of `thinwire run`.
+
+    Returns:
+        What divides the batches; None if they stay equal.
     """
     # Loaded now, while the working folder is on the path.
     kind = load_method(spec.name)
     deals = issubclass(kind, Served) and choose_method(spec.name, spec.settings)[0].follows_speed
-    hooking = _Hooking(kind is Auto, DealtLoaders() if deals or kind is Auto else None)
+    unequal = UnequalBatches(parts) if parts != "equal" and size() > 1 else None
+    hooking = _Hooking(kind is Auto, DealtLoaders() if deals or kind is Auto else None, unequal)
 
     def started(model: nn.Module) -> None:
         hooking.hooked.update(model.modules())
         on_start(model)
+        if unequal is not None:
+            unequal.on_start()
         if deals and open_hooks and rank() == 0 and _is_lightning(model):
             tell_of_equal_steps(open_hooks[-1].method, "Lightning counts the batches itself")
 
-    set_launch(Launch(method=spec.name, settings=spec.settings, on_start=started))
+    set_launch(Launch(method=spec.name, settings=spec.settings, on_start=started, parts=parts))
     hooking.install()
     # The baseline `ddp` keeps PyTorch's first broadcast.
-    wrap = functools.partial(_wrap, spec.name != "ddp")
+    wrap = functools.partial(_wrap, spec.name != "ddp", unequal)
     patch("torch.nn.parallel.DistributedDataParallel.__init__", wrap)
     add_trainer_callback()
     when_imported("accelerate.accelerator", _watch_accelerators)
     for name in LIGHTNINGS:
         when_imported(f"{name}.trainer.trainer", _add_to_lightning)
+    return unequal
 
 
 # Trainers.
@@ -134,31 +146,38 @@ class _Hooking:
     Args:
         auto: whether the method is `auto`, which leaves a model to DDP if it can't be hooked.
         loaders: deals the batches, for a method that may go by speed.
+        unequal: divides each batch by the ranks' shares.
 
     Attributes:
         hooked: the modules that a method trains or has trained, with their wrappers.
     """
 
-    def __init__(self, auto: bool, loaders: DealtLoaders | None):
+    def __init__(self, auto: bool, loaders: DealtLoaders | None, unequal: UnequalBatches | None):
         self._auto, self._left_to_ddp = auto, False
         self.hooked: weakref.WeakSet[nn.Module] = weakref.WeakSet()
         self._without_optimizer: weakref.WeakSet[nn.Module] = weakref.WeakSet()
         self._loaders = loaders
+        self._unequal = unequal
         self._hooks: weakref.WeakSet[AbstractHook] = weakref.WeakSet()
         self._loss: _StepLoss | None = None
 
     def install(self) -> None:
         """Patch torch for the rest of the process."""
-        hook = torch.compiler.disable(self._hook)
+        before: Any = torch.compiler.disable(self._before_forward)
         after = torch.compiler.disable(self._after_forward)
 
         def hooked_call(call: Any, ddp: Any, *args: Any, **kwargs: Any) -> Any:
-            hook(ddp)
+            before(ddp, args, kwargs)
             output = call(ddp, *args, **kwargs)
             after(ddp)
             return output
 
         patch("torch.nn.parallel.DistributedDataParallel.__call__", hooked_call)
+
+    def _before_forward(self, ddp: DistributedDataParallel, args: Any, kwargs: Any) -> None:
+        self._hook(ddp)
+        if self._unequal is not None:
+            self._unequal.before_forward(ddp, args, kwargs)
 
     def _hook(self, ddp: DistributedDataParallel) -> None:
         if not torch.is_grad_enabled() or ddp in self.hooked:
@@ -199,6 +218,8 @@ class _Hooking:
     def _after_forward(self, ddp: DistributedDataParallel) -> None:
         if self._loss is not None:
             self._loss.after_forward()
+        if self._unequal is not None:
+            self._unequal.after_forward(ddp)
         hook = self._loaders and hook_of(ddp.module)
         if self._loaders and hook and hook in self._hooks:
             self._loaders.follow(hook)
@@ -248,7 +269,15 @@ def _watch_accelerators(module: Any) -> None:
     patch("accelerate.Accelerator.__init__", watched, on=module.Accelerator)
 
 
-def _wrap(spares: bool, init: Any, ddp: Any, module: nn.Module, *args: Any, **kwargs: Any) -> None:
+def _wrap(
+    spares: bool,
+    unequal: UnequalBatches | None,
+    init: Any,
+    ddp: Any,
+    module: nn.Module,
+    *args: Any,
+    **kwargs: Any,
+) -> None:
     """Build DDP, which begins by broadcasting rank 0's whole model."""
     if (earlier := hook_of(module)) is not None:
         earlier.close()  # a second stage must begin with the model that all ranks share
@@ -256,6 +285,8 @@ def _wrap(spares: bool, init: Any, ddp: Any, module: nn.Module, *args: Any, **kw
     if spares and whole_world and kwargs.get("init_sync", True) and dist.is_initialized():
         _equalize_frozen(module)
     init(ddp, module, *args, **kwargs)
+    if unequal is not None:
+        unequal.on_wrap(ddp)
 
 
 def _equalize_frozen(module: nn.Module) -> None:

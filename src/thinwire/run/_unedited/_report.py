@@ -23,6 +23,7 @@ class RunReport:
 
     Attributes:
         folder: the absolute path of the run folder, because a script may change its own.
+        is_new: whether this process has made that folder.
         endings: those of this process, on the first rank of a host.
         trained: whether this process has trained to its end, recorded or not.
     """
@@ -30,7 +31,7 @@ class RunReport:
     def __init__(self, out: str | None):
         out = out or os.environ.get("THINWIRE_RECORD")
         self._is_root, self._pid = rank() == 0, os.getpid()
-        self._is_new = self._is_root and not out
+        self.is_new = self._is_root and not out
         self.folder = os.path.abspath(out or (_new_folder() if self._is_root else "runs"))
         self.endings: list[Ending] = []
         self.trained = False
@@ -53,7 +54,7 @@ class RunReport:
                 "the training has ended. It ran by DDP alone, so thinwire has no report of it, and "
                 "can't say whether the other hosts helped"
             )
-        if self._is_new:
+        if self.is_new:
             with contextlib.suppress(OSError):  # only what nothing was written to
                 os.rmdir(self.folder)
                 os.rmdir(os.path.dirname(self.folder))

@@ -14,6 +14,7 @@ import shlex
 import sys
 import traceback
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any, NoReturn
 
 import msgspec
@@ -23,6 +24,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from thinwire._base import log
 from thinwire._base.observing import tell
+from thinwire._base.parts import Parts, parse_rank_parts
 from thinwire._base.patching import patch, substitute
 from thinwire.errors import InputError, ThinwireError
 from thinwire.loop import finish, rank, size
@@ -51,6 +53,7 @@ from thinwire.run._unedited.children import (
     this_program,
 )
 from thinwire.run._unedited.failure import attach_log, tell_launcher
+from thinwire.run._unedited.restart import EQUAL_BATCHES, TRIAL_FILE, Restart
 from thinwire.run.program import Program
 from thinwire.run.settings import MethodSpec
 from thinwire.split.unedited import (
@@ -87,11 +90,13 @@ class Request(msgspec.Struct, kw_only=True):
         method: as `--method` gives it; None is the script's own, or else `auto`.
         out: the run folder; None is a new one.
         quiet: whether to leave out the lines of progress.
+        parts: as `--parts` gives them; None without the flag.
     """
 
     method: str | None = None
     out: str | None = None
     quiet: bool = False
+    parts: str | None = None
 
 
 def check_method(method: str) -> MethodSpec:
@@ -102,6 +107,23 @@ def check_method(method: str) -> MethodSpec:
     else:
         choose_method(spec.name, spec.settings)
     return spec
+
+
+def check_parts(parts: str, method: str | None, num_ranks: int | None) -> Parts:
+    """Read `--parts`; raises an InputError if they don't suit the method or the ranks."""
+    parsed = parse_rank_parts(parts, num_ranks)
+    spec = MethodSpec.parse(method or "auto")
+    if spec.name == SPLIT:
+        raise InputError(
+            "--parts has no effect with --split, where every rank sees every sample. To give a "
+            "rank more layers, write --method split:cuts=[16]"
+        )
+    if parsed != "equal" and choose_method(spec.name, spec.settings)[0].paced:
+        raise InputError(
+            f"--parts {parts} gives faster ranks larger batches, and pace=speed gives them more "
+            "steps. Leave out one of the two"
+        )
+    return parsed
 
 
 def run_with_method(program: Program, method: str | None, **options: Any) -> int:
@@ -129,6 +151,8 @@ def run_with_method(program: Program, method: str | None, **options: Any) -> int
             f"a method needs several processes. On several PCs: thinwire run --hosts 2 {script}. "
             f"On this machine: thinwire run --hosts 1 --processes 2 {script}"
         )
+    if request.parts is not None:
+        check_parts(request.parts, method, size())
     report = RunReport(request.out)
     request.out = report.folder
     watch = _Watch(program, request, report, Handover.offer(msgspec.json.encode(request)))
@@ -145,6 +169,7 @@ def run_with_method(program: Program, method: str | None, **options: Any) -> int
         watch.check_end()
         report.trained = watch.started and not watch.rescue.outlived
     except BaseException as error:
+        watch.explain_by_batches(error)
         suggest_split(error)
         _suggest_share(error)
         save_splits(error)
@@ -211,13 +236,21 @@ class _Watch:
         for name in ("spawn", "start_processes"):
             substitute(f"torch.multiprocessing.{name}", self._refuse_spawn)
         keep_launchers_here()
+        parts = None if request.parts is None else parse_rank_parts(request.parts)
+        if os.environ.get(EQUAL_BATCHES) == "1":
+            parts = "equal"
+        self._restart = None
+        if file := os.environ.get(TRIAL_FILE):
+            folder = report.folder if rank() == 0 else None
+            self._restart = Restart(Path(file), folder, report.is_new)
+        self._unequal = None
         is_split = self._spec.name == SPLIT
         if is_split:
             impose_split(self._spec.settings)
             set_launch(Launch(on_start=self.on_start))
         else:
             place_frameworks()
-            impose(self._spec, self.on_start)
+            self._unequal = impose(self._spec, self.on_start, parts)
         allow_any_device()
         self._start.install(is_split, is_child)
         launch = dataclasses.replace(
@@ -228,6 +261,7 @@ class _Watch:
             quiet=request.quiet,
             on_end=report.endings.append,
             same_samples=lambda: self._start.same_samples,
+            restart=self._restart,
         )
         set_launch(launch)
 
@@ -254,6 +288,17 @@ class _Watch:
         if trainings:
             return method_name(trainings[0].method)
         return "DDP" if isinstance(model, nn.parallel.DistributedDataParallel) else "a split model"
+
+    def explain_by_batches(self, error: BaseException) -> None:
+        """The script has failed. In the trial of unequal batches, have the ranks start again, and
+        never return. After it, name the flag for equal ones."""
+        if self._unequal is None or not isinstance(error, Exception):
+            return
+        trial = self._unequal.trial
+        if trial.is_on and self._restart is not None:
+            self._restart.request_after(error)
+        if trial.has_begun and not isinstance(error, ThinwireError):
+            error.add_note(f"thinwire: {trial.advice()}")
 
     def check_end(self) -> None:
         """Raise an InputError if the method never began."""

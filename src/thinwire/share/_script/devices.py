@@ -13,6 +13,7 @@ from typing import Any
 import torch
 
 from thinwire._base import log
+from thinwire._base.devices import spare_memory as spare_memory
 from thinwire._base.observing import one_line
 from thinwire._base.system.kind import has_windows_drivers
 from thinwire.share import _time
@@ -69,22 +70,6 @@ def is_out_of_memory(error: Exception) -> bool:
     signs = ("out of memory", "can't allocate memory", "not enough memory", "alloc_failed")
     text = one_line(error)[:500].lower()
     return isinstance(error, torch.OutOfMemoryError | MemoryError) or any(x in text for x in signs)
-
-
-def spare_memory(device: torch.device, peak: int | None = None) -> int:
-    """The bytes that a GPU has free at a peak, by default this process's; 0 if it doesn't tell."""
-    if device.type == "cpu":
-        return 0
-    try:
-        module = torch.get_device_module(device)
-        within_reach = module.mem_get_info(device)[0] + module.memory_reserved(device)
-        if fraction := getattr(module, "get_per_process_memory_fraction", None):
-            total = module.get_device_properties(device).total_memory
-            within_reach = min(within_reach, int(fraction(device) * total))
-        return within_reach - (module.max_memory_allocated(device) if peak is None else peak)
-    except Exception as error:
-        log.tolerated(_ASKING, error)
-        return 0
 
 
 class TrainingPeak:

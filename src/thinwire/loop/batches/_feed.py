@@ -1,0 +1,428 @@
+"""Cuts a loader's global batches by the ranks' shares, and follows which batch a script trains on.
+
+A *row* is the batches that all ranks get at one place of a pass under DDP. It is one global batch.
+
+    drawn ──────────────► delivered ──────────────► trained
+    a worker gets its     the loader returns        a forward and a backward
+    indices, and the      the batch                 pass have used it
+    row is cut
+
+Workers draw ahead, and Accelerate, Trainers and prefetchers take batches before they train on them.
+So each stage has a count of its own. A *position* counts the rows of all training passes, and names
+the same row on every rank.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from fractions import Fraction
+from typing import Any, NamedTuple
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+from thinwire._base.patching import patch
+from thinwire._base.torch_internals import NEXT_BATCH, NEXT_INDICES, loader_parts, tree_leaves
+from thinwire.loop.batches._orders import Order, OrderError, plain_indices
+from thinwire.loop.batches._sizes import Sizes, in_proportion
+from thinwire.loop.record._journal import num_samples
+
+_SEVERAL_LOADERS = "the steps read from several loaders"
+_SKIPS = "the script skips a batch of another size"
+
+_MOST_AHEAD = 8
+"""Batches that a script is taken to hold at a step's end. It has skipped any further ones."""
+
+
+class Row(NamedTuple):
+    """A global batch as it was cut.
+
+    Attributes:
+        position: see the top of the file.
+        sizes: each rank's samples.
+        is_divided: whether those differ from DDP's.
+        is_full: whether it isn't the short last one of its pass.
+    """
+
+    position: int
+    sizes: Sizes
+    is_divided: bool
+    is_full: bool
+
+
+class Shares(NamedTuple):
+    """The proportions in which one loader's rows are cut, from a position on.
+
+    Attributes:
+        position: the first row that gets them.
+        batches: refers to the loader's batch sampler.
+        parts: each rank's proportion.
+        least: the smallest size that a batch is given.
+    """
+
+    position: int
+    batches: Callable[[], Any]
+    parts: tuple[float, ...]
+    least: int
+
+
+class Pass:
+    """One iteration over a loader.
+
+    Attributes:
+        batches: the loader's batch sampler, by which the loader is known.
+        dataset: the loader's data set.
+        offset: the position of the first row.
+        order: all ranks' batches; None if there is an obstacle.
+        obstacle: why the rows can't be cut; "" if they can.
+        batch: the size of this rank's first batch under DDP.
+        rows: those that have been drawn.
+        delivered: the number of batches that the loader has returned.
+        current: the index of the row that the script trains on; -1 before the first.
+        trained: the number of rows up to the last that had a backward pass.
+        is_exhausted: whether the loader has said that there is no further batch.
+        evaluates: whether the model has got one of its batches without training on it.
+        guessed: whether it is taken for the training's before a step has shown that.
+    """
+
+    def __init__(self, iterator: Any, offset: int, rank: int, size: int):
+        self.indices, self.batches, self.dataset, obstacle = loader_parts(iterator)
+        self.offset = offset
+        self.order: Order | None = None
+        self.obstacle = obstacle
+        self.batch = 0
+        self.rows: list[Row] = []
+        self.delivered = 0
+        self.current = -1
+        self.trained = 0
+        self.is_exhausted = False
+        self.evaluates = False
+        self.guessed = False
+        if not torch.is_grad_enabled():
+            self.obstacle = "the pass began without gradients"
+        if not self.obstacle:
+            try:
+                self.order = Order(self.batches, self.dataset, rank, size)
+            except OrderError as error:
+                self.obstacle = str(error)
+
+    @property
+    def end(self) -> int:
+        """The position at which the next pass begins."""
+        return self.offset + (self.delivered if self.is_exhausted else self.current + 1)
+
+    def all_rows(self) -> Sequence[tuple[list[Any], ...]]:
+        """See `Order.rows`. There are none if that shows an obstacle."""
+        try:
+            return () if self.order is None else self.order.rows
+        except OrderError as error:
+            self.give_up(str(error))
+            return ()
+
+    def give_up(self, obstacle: str) -> None:
+        """Leave the further rows as they are under DDP."""
+        self.order = None
+        self.obstacle = obstacle
+
+
+class Feed:
+    """Watches all DataLoaders of a process, since a pass begins before its training does.
+
+    Args:
+        rank: this process's rank.
+        size: the number of ranks.
+        fixed: the parts that hold from the first step; None if rows are cut only by `set_shares`.
+        on_fixed: called with each row that is cut by those parts.
+        on_skip: called with the reason if the script skips batches of a size that is new to it.
+
+    Attributes:
+        current: the pass that the script trains on.
+        models: the wrapped models, whose mode says whether a new pass is going to train.
+        allowed_skips: batches of a new size that may be skipped, as a script skips bad ones.
+        ahead: the most rows that were lately drawn before their step had ended.
+        shapes_vary: whether the inputs' sizes have depended on more than their number of samples.
+        largest: the largest batch that this rank has trained on.
+    """
+
+    def __init__(
+        self,
+        rank: int,
+        size: int,
+        fixed: tuple[float, ...] | None,
+        on_fixed: Callable[[Row], None],
+        on_skip: Callable[[str], None],
+    ):
+        self.current: Pass | None = None
+        self.models: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
+        self.allowed_skips = 0
+        self.ahead = 0
+        self.shapes_vary = False
+        self.largest = 0
+        self._rank = rank
+        self._size = size
+        self._fixed = fixed
+        self._on_fixed = on_fixed
+        self._on_skip = on_skip
+        self._passes: weakref.WeakKeyDictionary[Any, Pass] = weakref.WeakKeyDictionary()
+        self._schedule: list[Shares] = []
+        self._active: list[Pass] = []  # asked for a batch since the last training forward pass
+        self._guessed: Pass | None = None
+        self._others_in_a_row = 0
+        self._has_several = False
+        self._ahead_in_pass = 0
+        self._most_untrained = 0
+        self._trained_sizes: set[int] = set()
+        self._inputs_a_sample: Fraction | None = None
+        self._values_a_sample: Fraction | None = None
+
+    def watch(self, undo: contextlib.ExitStack) -> None:
+        """Patch torch's loaders until `undo` is closed."""
+        undo.callback(patch(NEXT_INDICES, self._draw))
+        undo.callback(patch(NEXT_BATCH, self._deliver))
+
+    @property
+    def row(self) -> Row | None:
+        """The row that the script trains on, if its loader could be divided."""
+        current = self.current
+        if current is None or not 0 <= current.current < len(current.rows):
+            return None
+        return current.rows[current.current]
+
+    @property
+    def obstacle(self) -> str:
+        """Why the training's batches can't be divided, as far as this rank can tell."""
+        if self.current is None:
+            return "the loop doesn't read its batches from a DataLoader"
+        return _SEVERAL_LOADERS if self._has_several else self.current.obstacle
+
+    @property
+    def is_elsewhere(self) -> bool:
+        """Whether another loader, or another pass, has been read since the last training batch."""
+        return any(other is not self.current for other in self._active)
+
+    def set_shares(self, position: int, parts: Sequence[float], least: int) -> int:
+        """Cut the training's rows in these proportions from a position on, and no other loader's.
+
+        Returns:
+            The position from which they really hold, since a row that has been drawn stays.
+        """
+        assert self.current is not None
+        shares = Shares(position, _reference(self.current.batches), tuple(parts), least)
+        self._schedule = [*self._schedule[-4:], shares]
+        same = [x for x in self._passes.values() if x.batches is self.current.batches]
+        return max([position, *(x.offset + len(x.rows) for x in same if not x.evaluates)])
+
+    def stop_guessing(self) -> None:
+        """Give the fixed parts to no further loader."""
+        self._fixed = None
+
+    # Drawing.
+
+    def _draw(self, plain: Callable[[Any], Any], iterator: Any) -> Any:
+        one_pass = self._pass_of(iterator)
+        own = plain(iterator)
+        if one_pass.order is None:
+            return own
+        index = len(one_pass.rows)
+        one_pass.batch = one_pass.batch or len(own)
+        is_full = len(own) == one_pass.batch
+        row = Row(one_pass.offset + index, (len(own),) * self._size, False, is_full)
+        if (shares := self._shares_at(one_pass, row.position)) is not None:
+            own, row = self._cut(one_pass, row, own, shares)
+        one_pass.rows.append(row)
+        if row.is_divided and one_pass.guessed:
+            self._on_fixed(row)
+        return own
+
+    def _pass_of(self, iterator: Any) -> Pass:
+        known = self._passes.get(iterator)
+        if known is not None and known.indices is loader_parts(iterator)[0]:
+            return known
+        offset = 0 if self.current is None else self.current.end
+        new = self._passes[iterator] = Pass(iterator, offset, self._rank, self._size)
+        if self._fixed is not None and new.order is not None:
+            self._guess(new)
+        return new
+
+    def _guess(self, new: Pass) -> None:
+        """Fixed shares can't wait for a step to show the training's loader. It is the one that is
+        begun while a wrapped model is in training mode, and no other is being trained on."""
+        current = self.current
+        if current is not None and current.batches is new.batches:
+            new.guessed = current.guessed
+            return
+        if current is not None and not current.is_exhausted and current in self._passes.values():
+            return
+        new.guessed = any(ddp.training and ddp.module.training for ddp in self.models)
+        last, self._guessed = self._guessed, new if new.guessed else None
+        is_repeated = current is None and last is not None and last.batches is new.batches
+        if is_repeated and last is not None and last.is_exhausted and not last.evaluates:
+            self._on_skip(_SKIPS)  # a whole pass has gone by without a forward pass
+
+    def _shares_at(self, one_pass: Pass, position: int) -> Shares | None:
+        shares = next((x for x in reversed(self._schedule) if x.position <= position), None)
+        if shares is not None and shares.batches() is one_pass.batches:
+            return shares if len(set(shares.parts)) > 1 else None
+        if one_pass.guessed and self._fixed is not None:
+            least = 2 if any(map(has_batch_norm, self.models)) else 1  # it refuses a single sample
+            return Shares(position, _reference(one_pass.batches), self._fixed, least)
+        return None
+
+    def _cut(self, one_pass: Pass, row: Row, own: Any, shares: Shares) -> tuple[Any, Row]:
+        rows = one_pass.all_rows()
+        index = len(one_pass.rows)
+        if not rows:
+            return own, row
+        if index >= len(rows) or rows[index][self._rank] != plain_indices(own):
+            one_pass.give_up("a copy of the loader's sampler gives other batches than the sampler")
+            return own, row
+        # DDP weighs batches of different sizes alike, which no other cut would repeat.
+        if len(set(map(len, rows[index]))) > 1:
+            return own, row
+        sizes = in_proportion(len(own), shares.parts, shares.least)
+        if sizes == row.sizes:
+            return own, row
+        samples = [sample for batch in rows[index] for sample in batch]
+        start = sum(sizes[: self._rank])
+        return samples[start : start + sizes[self._rank]], row._replace(
+            sizes=sizes, is_divided=True
+        )
+
+    # Delivering.
+
+    def _deliver(self, plain: Callable[[Any], Any], iterator: Any) -> Any:
+        one_pass = self._pass_of(iterator)
+        if self._active[-1:] != [one_pass]:
+            self._active = [*self._active[-1:], one_pass]
+        self._check_skips(one_pass)
+        try:
+            batch = plain(iterator)
+        except StopIteration:
+            one_pass.is_exhausted = True
+            raise
+        one_pass.delivered += 1
+        return batch
+
+    def _check_skips(self, one_pass: Pass) -> None:
+        """The script asks for a batch. If it holds more than ever, it has skipped one."""
+        if self.current is None or one_pass.batches is not self.current.batches:
+            return
+        if one_pass.evaluates:
+            return
+        untrained = one_pass.delivered - one_pass.trained
+        last = one_pass.rows[one_pass.delivered - 1 : one_pass.delivered] if untrained else []
+        if not any(map(self._is_new_size, last)):
+            if one_pass is self.current:
+                self._most_untrained = max(self._most_untrained, untrained)
+            return
+        held = one_pass.rows[one_pass.trained : one_pass.delivered]
+        if sum(map(self._is_new_size, held)) > self._most_untrained + self.allowed_skips:
+            self._on_skip(_SKIPS)
+
+    def _is_new_size(self, row: Row) -> bool:
+        is_known = row.sizes[self._rank] in self._trained_sizes
+        return row.is_divided and row.is_full and not is_known
+
+    # Training.
+
+    def on_evaluation(self) -> None:
+        """A wrapped model begins a forward pass without gradients."""
+        if self._active and self._active[-1].current < 0:
+            self._active[-1].evaluates = True
+
+    def on_forward(self, inputs: Sequence[Any]) -> bool:
+        """A training forward pass begins. Returns whether that is the first of its row."""
+        before = self.row
+        self._find_pass()
+        current = self.current
+        if current is None:
+            return False
+        current.evaluates = False  # a script may ask its model before it trains on the batch
+        if current.trained > current.current:
+            current.current = min(current.current + 1, current.delivered - 1)
+        if (row := self.row) is None or row is before:
+            return False
+        self._match(current, num_samples(inputs))
+        self._note_shapes(inputs)
+        return True
+
+    def _find_pass(self) -> None:
+        active, self._active = self._active, []
+        # A thread that prefetches may have read its batch before an evaluation's last.
+        candidates = [x for x in active if x.delivered and not (x.evaluates and x.is_exhausted)]
+        if not candidates:
+            return
+        last = candidates[-1]
+        has_others = any(x.batches is not last.batches and not x.is_exhausted for x in candidates)
+        self._others_in_a_row = self._others_in_a_row + 1 if has_others else 0
+        if last is not self.current:
+            self._has_several |= last.current >= 0 or self._others_in_a_row > 1
+            self.ahead, self._ahead_in_pass = self._ahead_in_pass, 0
+            self._most_untrained = max(self._most_untrained, min(last.delivered - 1, 1))
+            self.current = last
+        self._has_several |= self._others_in_a_row > 1
+
+    def _match(self, current: Pass, num_inputs: int) -> None:
+        """Counting forward passes goes wrong if a script skips batches, or makes two steps of one.
+        That matters only where the sizes change, and there the inputs show the row."""
+
+        def size_at(index: int) -> int:
+            return current.rows[index].sizes[self._rank]
+
+        if self._inputs_a_sample is None:
+            self._inputs_a_sample = Fraction(num_inputs, size_at(current.current))
+        factor = self._inputs_a_sample
+        if num_inputs == factor * size_at(current.current):
+            return
+        indices = range(max(current.current - 1, 0), min(current.delivered, len(current.rows)))
+        found = (index for index in indices if num_inputs == factor * size_at(index))
+        current.current = next(found, current.current)
+
+    def _note_shapes(self, inputs: Sequence[Any]) -> None:
+        row = self.row
+        assert row is not None
+        own = row.sizes[self._rank]
+        self.largest = max(self.largest, own)
+        values = sum(tensor.numel() for tensor in tensors_in(inputs) if tensor.dim())
+        if self._values_a_sample is None:
+            self._values_a_sample = Fraction(values, own)
+        self.shapes_vary |= not values or Fraction(values, own) != self._values_a_sample
+
+    def on_backward(self) -> None:
+        """The present row has been trained on."""
+        if self.current is not None:
+            self.current.trained = self.current.current + 1
+        if (row := self.row) is not None:
+            self._trained_sizes.add(row.sizes[self._rank])
+
+    def on_step(self) -> None:
+        """An optimizer step has ended."""
+        current = self.current
+        if current is None:
+            return
+        if current.delivered - current.trained > _MOST_AHEAD:  # as a resumed script does
+            current.trained = current.delivered - _MOST_AHEAD
+            current.current = current.trained - 1
+        self._ahead_in_pass = max(self._ahead_in_pass, len(current.rows) - current.trained)
+        self.ahead = max(self.ahead, self._ahead_in_pass)
+
+
+def tensors_in(inputs: Sequence[Any]) -> list[torch.Tensor]:
+    """The tensors among a forward pass's arguments, also those in a tokenizer's output."""
+    leaves = tree_leaves([dict(x) if isinstance(x, Mapping) else x for x in inputs])
+    return [leaf for leaf in leaves if isinstance(leaf, torch.Tensor)]
+
+
+def has_batch_norm(model: torch.nn.Module) -> bool:
+    """Whether a model normalizes by the statistics of one rank's batch."""
+    kinds = (torch.nn.BatchNorm1d, torch.nn.BatchNorm2d, torch.nn.BatchNorm3d)
+    return any(isinstance(module, kinds) and module.training for module in model.modules())
+
+
+def _reference(batches: Any) -> Callable[[], Any]:
+    try:
+        return weakref.ref(batches)
+    except TypeError:  # a class with slots
+        return lambda: batches

@@ -1,0 +1,180 @@
+"""Notices what a script does only because it takes all ranks' batches for equally large."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from types import FrameType
+from typing import Any, NoReturn
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils.data import BatchSampler, DistributedSampler
+
+from thinwire._base.patching import patch
+from thinwire._base.torch_internals import may_be_compiled
+from thinwire.loop.batches._feed import tensors_in
+from thinwire.loop.core._model_hooks import add_forward_pre_hook
+
+_KNOWS_SIZES = (
+    "torch.nn.modules._functions",  # SyncBatchNorm, which weighs by each rank's count
+    "torch.distributed.algorithms",  # communication hooks
+    "torch.distributed.optim",
+)
+"""Modules whose collectives don't depend on the ranks' batches being equal."""
+
+_PASSING_ON = ("torch.", "accelerate.", "thinwire.", "lightning", "pytorch_lightning", "tqdm")
+"""Packages that act only because their caller asks for it."""
+
+_own_collectives: list[None] = []
+
+
+@contextlib.contextmanager
+def single_numbers() -> Iterator[None]:
+    """Within, a collective carries single numbers that thinwire has put into one tensor."""
+    _own_collectives.append(None)
+    try:
+        yield
+    finally:
+        _own_collectives.pop()
+
+
+def assumes_equal_sizes(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+    """Whether a script's collective combines more than single numbers of the ranks."""
+    if name.endswith(("barrier", "_object_list")) or _own_collectives:
+        return False
+    if name.endswith("_object"):
+        value = kwargs["obj"] if "obj" in kwargs else args[name == "all_gather_object"]
+        values = value.values() if isinstance(value, Mapping) else [value]
+        if all(map(_is_single, values)):
+            return False
+    elif (tensor := _sent_tensor(args, kwargs)) is not None and tensor.numel() == 1:
+        return False
+    return not _module_of(_caller(("thinwire.",))).startswith(_KNOWS_SIZES)
+
+
+def _is_single(value: Any) -> bool:
+    if isinstance(value, torch.Tensor):
+        return value.numel() == 1
+    return value is None or isinstance(value, int | float | str)
+
+
+def _sent_tensor(args: Sequence[Any], kwargs: Mapping[str, Any]) -> torch.Tensor | None:
+    """A gather's input is smaller than its output."""
+    tensors = [x for x in (*args, *kwargs.values()) if isinstance(x, torch.Tensor)]
+    return min(tensors, key=torch.Tensor.numel, default=None)
+
+
+def unequal_shapes(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], least: int) -> str:
+    """Compare the sizes of the ranks' tensors before a collective, which would otherwise hang,
+    abort or give garbage. All ranks of its group call. Blocks.
+
+    Args:
+        name: the function of torch.distributed.
+        args: its arguments.
+        kwargs: its keyword arguments.
+        least: the smallest batch that a rank has had. Single numbers of the script need no
+            comparison, unless such a batch gives one.
+
+    Returns:
+        What is wrong; "" if nothing.
+    """
+    tensor = _sent_tensor(args, kwargs)
+    if tensor is None or name.startswith(("all_to_all", "scatter")) or _own_collectives:
+        return ""
+    if not tensor.dim() or (tensor.numel() == 1 and least > 1):
+        return ""
+    if _module_of(_caller(("thinwire.",))).startswith(_KNOWS_SIZES):
+        return ""
+    values = (*args, *kwargs.values())
+    group = next((x for x in values if isinstance(x, dist.ProcessGroup)), None)
+    if any(isinstance(x, int) and x == dist.GroupMember.NON_GROUP_MEMBER for x in values):
+        return ""
+    own = torch.tensor([tensor.numel()], device=tensor.device)
+    gathered = [torch.empty_like(own) for _ in range(dist.get_world_size(group))]
+    dist.all_gather(gathered, own, group=group)
+    sizes = torch.cat(gathered).tolist()
+    # NCCL gathers tensors of different sizes, if the script has made room for each.
+    room = next((x for x in values if isinstance(x, list)), None) if name == "all_gather" else None
+    if sizes == ([x.numel() for x in room] if room else [tensor.numel()] * len(sizes)):
+        return ""
+    return f"{name} at {place_in_script()} needs equally many values of each rank, and has {sizes}"
+
+
+def place_in_script() -> str:
+    """The file and line that have asked for what is under way."""
+    frame = _caller(_PASSING_ON)
+    return (
+        "?" if frame is None else f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
+    )
+
+
+def _caller(skipped: tuple[str, ...]) -> FrameType | None:
+    frame = sys._getframe(1)
+    while frame is not None and _module_of(frame).startswith(skipped):
+        frame = frame.f_back
+    return frame
+
+
+def _module_of(frame: FrameType | None) -> str:
+    return "" if frame is None else frame.f_globals.get("__name__", "")
+
+
+class SamplerLength:
+    """Notices that a script asks how many samples its rank has, which is no longer what it gets.
+
+    Args:
+        on_read: called with the sampler and the place in the script.
+        undo: takes what is to be undone.
+    """
+
+    def __init__(self, on_read: Callable[[Any, str], None], undo: contextlib.ExitStack):
+        self._on_read = on_read
+        self._undo = undo
+        self._watched: list[type] = []
+        self.watch(DistributedSampler)
+
+    def watch(self, kind: type) -> None:
+        """Watch the samplers of one more class."""
+        owner = next((x for x in kind.__mro__ if "__len__" in vars(x)), BatchSampler)
+        if owner not in self._watched and owner is not BatchSampler:
+            self._watched.append(owner)
+            target = "torch.utils.data.DistributedSampler.__len__"
+            self._undo.callback(patch(target, self._length, on=owner))
+
+    def _length(self, plain: Callable[[Any], int], sampler: Any) -> int:
+        frame = _caller(("thinwire._base.patching", __name__))
+        # Samplers and loaders ask for it, to count their batches.
+        by_sampler = frame is None or frame.f_code.co_name in ("__len__", "__iter__", "__init__")
+        if not (by_sampler or _module_of(frame).startswith(_PASSING_ON)):
+            self._on_read(sampler, place_in_script())
+        return plain(sampler)
+
+
+def watch_reshaping(
+    model: nn.Module, batch: int, own: int, fail: Callable[[str], NoReturn]
+) -> contextlib.ExitStack:
+    """Notice a layer that still gets `batch` samples, although the loader has given `own`, which
+    are more. `view(batch, -1)` and `x[:batch]` do that without an error. Returns how to stop."""
+
+    def check(module: nn.Module, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        for tensor in tensors_in([*args, kwargs])[:1]:
+            # Positions have one dimension, and their number may be that of the samples by chance.
+            is_batch = tensor.dim() > 1 or module is model
+            if is_batch and tensor.shape[:1] == (batch,) and own not in tensor.shape:
+                fail(
+                    f"{type(module).__name__} gets a tensor of shape {tuple(tensor.shape)} for a "
+                    f"batch of {own} samples, so the script reshapes or cuts it to {batch}"
+                )
+
+    undo = contextlib.ExitStack()
+    modules = list(model.modules())
+    if any(map(may_be_compiled, modules)):  # a compiler would trace the hooks of its layers
+        modules = [model]
+    for module in modules:
+        if not isinstance(module, torch.jit.ScriptModule):
+            undo.callback(add_forward_pre_hook(module, check, with_kwargs=True))
+    return undo

@@ -1,0 +1,173 @@
+"""What a rank observes of its own training, and tells the others at a meeting."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Any
+
+import msgspec
+import torch
+from torch import nn
+
+from thinwire.loop.batches._feed import Feed, Row, has_batch_norm
+from thinwire.loop.batches._room import Room, room_on
+from thinwire.loop.batches._sizes import Sizes, Timing
+from thinwire.tasks.fingerprint import data_fingerprint
+
+BATCH_NORM_LEAST = 8
+"""With 4 samples, a rank's loss was 1.65 times that of a rank with 12."""
+
+_KEPT_LOSSES = 16
+"""Batches whose losses a report holds. They stay on their device until then."""
+
+
+class Report(msgspec.Struct, kw_only=True):
+    """What a rank tells the others.
+
+    Attributes:
+        timing: of its last steps; None if too few were timed.
+        obstacle: why its batches can't be divided.
+        caution: what its script does that may assume equal batches.
+        batch: the script's batch size.
+        least: the smallest size that its model bears.
+        reach: a position that its loader hasn't drawn up to.
+        position: that of the row which it has trained last.
+        rows_a_step: the batches of its last step.
+        unequal_steps: how many steps it has taken with unequal batches.
+        is_new: whether its loader is another one than the ranks have compared.
+        offset: the position at which its present pass has begun.
+        order: the digest of that pass's rows; None if that wasn't asked for.
+        applied_at: the position from which it has cut by the last shares.
+        data: the fingerprint of a new loader's data.
+        rates: its learning rates; None if they may differ anyway.
+        room: its GPU's memory.
+        shapes_vary: see `Feed`.
+        losses: the position, the sizes and its loss in some of the last unequal rows.
+    """
+
+    timing: Timing | None
+    obstacle: str
+    caution: str
+    batch: int
+    least: int
+    reach: int
+    position: int
+    rows_a_step: int
+    unequal_steps: int
+    is_new: bool
+    offset: int
+    order: int | None
+    applied_at: int
+    data: dict[str, str]
+    rates: list[float] | None
+    room: Room | None
+    shapes_vary: bool
+    losses: list[tuple[int, list[int], float]]
+
+
+class Reporter:
+    """Is told of the script's passes and steps, and writes this rank's reports.
+
+    Args:
+        feed: cuts the rows.
+
+    Attributes:
+        obstacle: see `Report`. The feed's own is added to it.
+        caution: see `Report`.
+        is_inside_step: whether a forward pass has begun a step that hasn't ended.
+        sizes: those that the ranks have last agreed on; none while they are equal.
+        compares: whether the reports hold the order and the data, which take time to find.
+        compared: the batch sampler whose data the ranks have compared.
+        applied_at: see `Report`.
+    """
+
+    def __init__(self, feed: Feed):
+        self.obstacle = ""
+        self.caution = ""
+        self.is_inside_step = False
+        self.sizes: Sizes = ()
+        self.compares = False
+        self.compared: Any = None
+        self.applied_at = 0
+        self._feed = feed
+        self._rows: list[Row | None] = []  # of the step under way
+        self._rows_a_step = 1
+        self._unequal_steps = 0
+        self._is_interrupted = False
+        self._was_interrupted = False
+        self._losses: deque[tuple[Row, list[torch.Tensor]]] = deque(maxlen=_KEPT_LOSSES)
+
+    def on_forward(self, is_new_row: bool, is_elsewhere: bool) -> None:
+        """A training forward pass begins.
+
+        Args:
+            is_new_row: whether it is the first of its batch.
+            is_elsewhere: whether an evaluation or the start of an epoch has come before it.
+        """
+        self.is_inside_step = True
+        self._is_interrupted |= is_elsewhere
+        if is_new_row:
+            self._rows.append(self._feed.row)
+
+    def on_loss(self, loss: torch.Tensor) -> None:
+        """A backward pass has had this loss, without the rank's weight."""
+        row = self._feed.row
+        if row is None or not row.is_divided:
+            return
+        if not self._losses or self._losses[-1][0] is not row:
+            self._losses.append((row, []))
+        self._losses[-1][1].append(loss)
+
+    def end_step(self) -> bool:
+        """An optimizer step has ended. Returns whether its time is that of the present sizes."""
+        self.is_inside_step = False
+        self._feed.on_step()
+        rows = [row for row in self._rows if row is not None]
+        self._rows = []
+        # What comes in every step, such as a pass without gradients, belongs to the step.
+        is_interrupted = self._is_interrupted and not self._was_interrupted
+        self._was_interrupted, self._is_interrupted = self._is_interrupted, False
+        self._rows_a_step = max(self._rows_a_step, len(rows))
+        self._unequal_steps += any(row.is_divided for row in rows)
+        if is_interrupted or 0 < len(rows) < self._rows_a_step:
+            return False
+        if self.sizes:
+            return all(row.sizes == self.sizes for row in rows)
+        return all(row.is_full and not row.is_divided for row in rows)
+
+    def report(self, model: nn.Module, timing: Timing | None, rates: list[float] | None) -> Report:
+        """This rank's report, between two steps. It waits for an accelerator."""
+        feed = self._feed
+        current = feed.current
+        is_new = current is None or current.batches is not self.compared
+        order, data = None, {}
+        if self.compares and current is not None and current.all_rows() and current.order:
+            order = current.order.digest
+            data = data_fingerprint(current.dataset) if is_new else {}
+        losses = [
+            (row.position, list(row.sizes), sum(abs(float(loss)) for loss in losses))
+            for row, losses in self._losses
+        ]
+        self._losses.clear()
+        offset = 0 if current is None else current.offset
+        position = 0 if current is None else offset + current.trained
+        return Report(
+            timing=timing,
+            obstacle=self.obstacle or feed.obstacle,
+            caution=self.caution,
+            batch=0 if current is None else current.batch,
+            least=BATCH_NORM_LEAST if has_batch_norm(model) else 1,
+            reach=position + feed.ahead,
+            position=position,
+            rows_a_step=self._rows_a_step,
+            unequal_steps=self._unequal_steps,
+            is_new=is_new,
+            offset=offset,
+            order=order,
+            applied_at=self.applied_at,
+            data=data,
+            rates=rates,
+            room=room_on(next(model.parameters()).device, feed.largest),
+            shapes_vary=feed.shapes_vary,
+            losses=losses,
+        )

@@ -1,0 +1,68 @@
+"""The trial of unequal batches, and what happens if a script doesn't bear them."""
+
+from __future__ import annotations
+
+from typing import NoReturn
+
+from thinwire.errors import InputError
+from thinwire.loop.batches._sizes import Sizes
+from thinwire.loop.launch import current_launch
+from thinwire.report.words import join_words
+
+EQUAL_FLAG = "--parts equal"
+
+
+class Trial:
+    """The first steps with unequal batches. If the script fails in them, a launcher that can do so
+    starts the ranks again with equal ones. It never does so later, when work would be lost.
+
+    Attributes:
+        is_on: whether those steps are under way.
+        has_begun: whether they ever were.
+        sizes: the ranks' last unequal sizes; none before the trial.
+        smallest: the smallest batch that any rank has been given; 0 before the trial.
+    """
+
+    def __init__(self) -> None:
+        self.is_on = False
+        self.has_begun = False
+        self.sizes: Sizes = ()
+        self.smallest = 0
+
+    def use(self, sizes: Sizes) -> None:
+        """The ranks are about to get these sizes. The first ones begin the trial."""
+        self.sizes = sizes
+        self.smallest = min(self.smallest or sizes[0], *sizes)
+        if not self.has_begun:
+            self.has_begun = self.is_on = True
+            if (restart := current_launch().restart) is not None:
+                restart.allow()
+
+    def end(self) -> None:
+        """The script has borne unequal batches, or its training is over."""
+        if self.is_on:
+            self.is_on = False
+            if (restart := current_launch().restart) is not None:
+                restart.forbid()
+
+    def restart_if_possible(self, reason: str) -> None:
+        """Have the launcher start the ranks again, and never return. Or else return at once."""
+        if self.is_on and (restart := current_launch().restart) is not None:
+            restart.request(reason)
+
+    def fail(self, reason: str) -> NoReturn:
+        """The script can't go on with unequal batches."""
+        self.restart_if_possible(reason)
+        raise InputError(f"{reason}: {self.advice()}")
+
+    def advice(self) -> str:
+        """What to add to an error that unequal batches may have caused."""
+        return (
+            f"the ranks' batches were unequal, with {sizes_words(self.sizes)} samples. If the "
+            f"script needs equal ones, start it with {EQUAL_FLAG}"
+        )
+
+
+def sizes_words(sizes: Sizes) -> str:
+    """The ranks' sizes in a sentence."""
+    return join_words([str(size) for size in sizes])

@@ -1,0 +1,249 @@
+"""`UnequalBatches`: gives an unedited DDP script's ranks different shares of each global batch.
+
+Every rank runs DDP's loop, with the same steps, schedule, counters and collectives, and each step
+has DDP's samples. This file connects the parts with the script's calls:
+
+    _feed.py, _orders.py            cut each global batch, and follow it to its backward pass
+    _report.py, _meetings.py        tell the other ranks what this one has seen
+    _balancer.py                    decides, by _sizes.py, _room.py and _loss_kind.py
+    _guards.py, _trial.py           notice what assumes equal batches, and act on it
+"""
+
+from __future__ import annotations
+
+import contextlib
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+from thinwire._base.fibers import inside_backward
+from thinwire._base.observing import tell
+from thinwire._base.parts import Parts
+from thinwire._base.patches import COLLECTIVES
+from thinwire._base.patching import patch, patch_everywhere
+from thinwire._base.torch_internals import inside_join, tree_map_only
+from thinwire.loop.batches._balancer import Balancer, Mode
+from thinwire.loop.batches._feed import Feed, Row
+from thinwire.loop.batches._guards import (
+    SamplerLength,
+    assumes_equal_sizes,
+    place_in_script,
+    unequal_shapes,
+    watch_reshaping,
+)
+from thinwire.loop.batches._orders import refuse_collective, samplers_in
+from thinwire.loop.batches._trial import EQUAL_FLAG, Trial
+from thinwire.loop.core._losses import watch_losses
+from thinwire.loop.hooks._base import AbstractHook, hook_of, open_hooks
+from thinwire.loop.hooks._buckets import has_other_hook
+from thinwire.loop.hooks._fallback import spans_run
+from thinwire.loop.launch import current_launch
+from thinwire.loop.public import rank, size
+
+
+class UnequalBatches:
+    """Watches a process from before the script's first line. Its owner tells it of each DDP model,
+    and of each call of one.
+
+    Args:
+        parts: as `--parts` gives them; None without the flag.
+
+    Attributes:
+        trial: the first steps with unequal batches.
+        undo: leaves torch as it was.
+    """
+
+    def __init__(self, parts: Parts | None):
+        assert parts != "equal"
+        self.trial = Trial()
+        self.undo = contextlib.ExitStack()
+        self._parts = parts
+        self._fixed = parts if isinstance(parts, tuple) else None
+        self._is_on = True
+        self._feed = Feed(rank(), size(), self._fixed, self._on_fixed, self.trial.fail)
+        self._balancer: Balancer | None = None
+        self._tried_kind: type | None = None
+        self._suspect = ""
+        self._has_evaluated = False
+        self._reshaping = contextlib.ExitStack()
+        self._checked_shapes = False
+        self._length_read: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
+        self._watched_batches: Any = None
+        self._has_warned = False
+        self._feed.watch(self.undo)
+        self._sampler_length = SamplerLength(self._on_length, self.undo)
+        self.undo.callback(patch("torch.autograd.backward", self._on_backward))
+        self.undo.callback(watch_losses(self._on_loss))
+        # Before any method's, and so innermost: the ranks have caught up when shapes are compared.
+        names = COLLECTIVES.split()
+        self.undo.callback(patch_everywhere("torch.distributed", names, self._on_collective))
+
+    def on_wrap(self, ddp: DistributedDataParallel) -> None:
+        """A model has been wrapped."""
+        self._feed.models.add(ddp)
+
+    def before_forward(
+        self, ddp: DistributedDataParallel, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> None:
+        """A wrapped model is called."""
+        if not self._is_on or inside_backward():
+            return
+        if not torch.is_grad_enabled():
+            self._has_evaluated = True
+            self._feed.on_evaluation()
+            return
+        balancer = self._balancer_for(ddp)
+        is_elsewhere = self._has_evaluated or self._feed.is_elsewhere
+        is_new_row = self._feed.on_forward([*args, kwargs])
+        if balancer is not None and balancer.is_active:
+            reporter = balancer.reporter
+            if self._suspect and not is_elsewhere:
+                reporter.caution = reporter.caution or self._suspect
+            reporter.on_forward(is_new_row, is_elsewhere)
+        self._suspect = ""
+        self._has_evaluated = False
+        if is_new_row and (row := self._feed.row) is not None and row.is_divided:
+            self._check_divided(ddp, row)
+
+    def after_forward(self, ddp: DistributedDataParallel) -> None:
+        """That call has returned. It may have begun a new stage of the training."""
+        self._reshaping.close()
+        if self._is_on and torch.is_grad_enabled() and not inside_backward():
+            self._balancer_for(ddp)
+
+    def _balancer_for(self, ddp: DistributedDataParallel) -> Balancer | None:
+        hook = hook_of(ddp.module)
+        balancer = self._balancer
+        if hook is None or not hasattr(hook, "comm") or hook.comm.size == 1:
+            return None
+        if balancer is None or (balancer.hook.closed and balancer.hook.model is not hook.model):
+            if balancer is not None:
+                self.trial.end()
+            if (mode := self._mode_for(hook)) is None:
+                return None
+            balancer = Balancer(self._feed, self.trial, mode, self._fixed, self._on_end)
+            self._balancer = balancer
+            self._tried_kind = type(hook.model)
+        elif not balancer.hook.closed and balancer.hook is not hook:
+            balancer.reporter.obstacle = "the script trains several models"
+            return None
+        balancer.attach(hook)
+        if not spans_run(ddp):
+            balancer.reporter.obstacle = "only some of the ranks train the model"
+        if has_other_hook(ddp) and not self._fixed:
+            balancer.leave()  # its waits can't be told from the computing
+            self._say_if_asked("the script's own communication hook hides the ranks' speeds")
+        if inside_join(ddp):
+            balancer.leave()  # a rank without batches would come to no meeting
+            self._say_if_asked("the script trains inside DDP's join()")
+        return balancer
+
+    def _mode_for(self, hook: AbstractHook) -> Mode | None:
+        if self._parts is not None:
+            return Mode.FIXED if self._fixed else Mode.MEASURED
+        if self.trial.has_begun:
+            # Another model may not bear unequal batches, and the ranks can't start again any more.
+            return Mode.IF_UNEVEN if type(hook.model) is self._tried_kind else None
+        by_default = hook.goes_by_speed and current_launch().restart is not None
+        return Mode.IF_UNEVEN if by_default else Mode.ADVICE
+
+    def _say_if_asked(self, obstacle: str) -> None:
+        if self._parts is not None and not (self._has_warned or rank()):
+            tell(f"--parts can't follow this training, because {obstacle}")
+        self._has_warned = True
+
+    def on_start(self) -> None:
+        """A method has begun to train some model."""
+        if not open_hooks:
+            self._feed.stop_guessing()
+            self.trial.end()
+            self._say_if_asked("no optimizer trains a model in DistributedDataParallel")
+
+    def _on_end(self) -> None:
+        """With equal batches for good, the script's steps needn't pay for any watching."""
+        if not self.trial.has_begun and self._parts is None:
+            self._is_on = False
+            self.undo.close()
+
+    def _on_fixed(self, row: Row) -> None:
+        if row.is_full:
+            self.trial.use(row.sizes)
+
+    # The weight of a gradient.
+
+    def _on_backward(self, plain: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        if inside_backward():  # a checkpointed layer's pass has the weight in its gradients
+            return plain(*args, **kwargs)
+        self._feed.on_backward()
+        weight = 1.0 if self._balancer is None else self._balancer.gradient_weight()
+        if weight == 1.0:
+            return plain(*args, **kwargs)
+        tensors = args[0] if args else kwargs.pop("tensors")
+        with torch.enable_grad():
+            weighted = tree_map_only(torch.Tensor, lambda x: x * weight, tensors)
+        return plain(weighted, *args[1:], **kwargs)
+
+    def _on_loss(self, loss: torch.Tensor) -> None:
+        if self._balancer is not None and self._balancer.is_active:
+            self._balancer.reporter.on_loss(loss)
+
+    # What assumes equal batches.
+
+    def _check_divided(self, ddp: DistributedDataParallel, row: Row) -> None:
+        current = self._feed.current
+        assert current is not None
+        own = row.sizes[rank()]
+        if row.is_full and own > current.batch and not self._checked_shapes:
+            self._checked_shapes = True
+            self._reshaping = watch_reshaping(ddp.module, current.batch, own, self.trial.fail)
+        if current.batches is not self._watched_batches:
+            self._watched_batches = current.batches
+            for sampler in list(samplers_in(current.batches, current.dataset))[1:]:
+                self._sampler_length.watch(type(sampler))
+        self._warn_of_length()
+
+    def _on_length(self, sampler: Any, place: str) -> None:
+        with contextlib.suppress(TypeError):  # one that can't be hashed
+            self._length_read[sampler] = place
+        if self.trial.has_begun:
+            self._warn_of_length()
+
+    def _warn_of_length(self) -> None:
+        current = self._feed.current
+        if self._has_warned or current is None or not self._length_read:
+            return
+        inner = list(samplers_in(current.batches, current.dataset))[1:]
+        for sampler, place in list(self._length_read.items()):
+            if any(sampler is part for part in inner) and not self._has_warned:
+                self._has_warned = True
+                if not rank():
+                    tell(
+                        f"warning: {place} reads the sampler's length, but the ranks' batches are "
+                        "unequal, so a rank has more or fewer samples than that. If the script "
+                        f"divides a rank's own total by it, start with {EQUAL_FLAG}"
+                    )
+
+    def _on_collective(
+        self, name: str, plain: Callable[..., Any], *args: Any, **kwargs: Any
+    ) -> Any:
+        refuse_collective()
+        balancer = self._balancer
+        if balancer is None:
+            return plain(*args, **kwargs)
+        reporter = balancer.reporter
+        if balancer.is_active and not reporter.caution and assumes_equal_sizes(name, args, kwargs):
+            caution = f"the {name} at {place_in_script()} combines more than single numbers"
+            if reporter.is_inside_step:
+                reporter.caution = f"{caution} inside a step"
+            else:  # it may follow an epoch or an evaluation, which the next batch will show
+                self._suspect = f"{caution} between two steps"
+        with balancer.meetings.waiting():
+            # All ranks must agree on whether they compare. Fixed shares begin without a meeting.
+            if self.trial.has_begun or self._fixed:
+                wrong = unequal_shapes(name, args, kwargs, self.trial.smallest or 2)
+                if wrong and self.trial.has_begun:
+                    self.trial.fail(wrong)
+            return plain(*args, **kwargs)

@@ -1,0 +1,96 @@
+"""How a rank asks the launcher of `run --hosts` to start all ranks again, with equal batches."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+import time
+import traceback
+from pathlib import Path
+from typing import NoReturn
+
+import msgspec
+
+from thinwire._base import log
+from thinwire._base.files import write_whole
+from thinwire._base.log.quoting import traceback_of
+from thinwire._base.observing import one_line
+from thinwire.errors import PeerDiedError, WorkerFailedError
+from thinwire.run._unedited.failure import ERROR_FILE
+
+TRIAL_FILE = "THINWIRE_TRIAL_FILE"
+"""Names a file that exists while unequal batches are on trial. It is empty after a restart."""
+
+EQUAL_BATCHES = "THINWIRE_EQUAL_BATCHES"
+"""Is 1 after a restart, and overrules `--parts`."""
+
+_HEAD_START = 2.0
+"""Seconds for which a rank holds back an error that only follows from another rank's."""
+
+
+class _Record(msgspec.Struct):
+    """The run's record before this attempt: its path, its bytes, and whether its folder is new."""
+
+    path: str
+    size: int
+    is_new: bool
+
+
+class Restart:
+    """A rank's side. See `Restarting` in `loop/launch.py`.
+
+    Args:
+        file: the file that `TRIAL_FILE` names.
+        folder: the run folder, on the rank that writes it; otherwise None.
+        is_new: whether the run has made that folder.
+    """
+
+    def __init__(self, file: Path, folder: str | None, is_new: bool):
+        self._file = file
+        if folder is not None and not _record_file(file).exists():  # or a parent has noted it
+            path = Path(folder, "record.jsonl")
+            record = _Record(str(path), path.stat().st_size if path.exists() else 0, is_new)
+            write_whole(_record_file(file), msgspec.json.encode(record))
+
+    def allow(self) -> None:
+        """See `Restarting`."""
+        self._file.touch()
+
+    def forbid(self) -> None:
+        """See `Restarting`."""
+        self._file.unlink(missing_ok=True)
+
+    def request(self, reason: str) -> NoReturn:
+        """See `Restarting`. The connections stay open, so that no other rank fails and prints."""
+        self.allow()  # another rank of this host may have ended the trial a moment ago
+        write_whole(Path(os.environ[ERROR_FILE]), f"1 {reason}"[:2000].encode(errors="replace"))
+        threading.Event().wait()
+        raise AssertionError("the launcher ends this process")
+
+    def request_after(self, error: Exception) -> NoReturn:
+        """The script has failed in the trial. Only the log gets its traceback."""
+        log.note(f"the trial of unequal batches has failed:\n{traceback_of(error)}")
+        if isinstance(error, PeerDiedError | WorkerFailedError) or "gloo" in str(error):
+            time.sleep(_HEAD_START)
+        frames = traceback.extract_tb(error.__traceback__)
+        package = os.path.dirname(os.path.dirname(os.path.dirname(__file__)))
+        libraries = ("site-packages", "dist-packages", package)
+        own = [x for x in frames if not any(name in x.filename for name in libraries)] or frames
+        self.request(f"{one_line(error)}, at {os.path.basename(own[-1].filename)}:{own[-1].lineno}")
+
+
+def discard_record(file: Path) -> None:
+    """Take what the failed attempt has recorded out of the run folder. Its ranks have ended."""
+    with contextlib.suppress(OSError):
+        record = msgspec.json.decode(_record_file(file).read_bytes(), type=_Record)
+        if record.size:
+            os.truncate(record.path, record.size)
+            return
+        os.unlink(record.path)
+        if record.is_new:
+            os.rmdir(os.path.dirname(record.path))
+
+
+def _record_file(file: Path) -> Path:
+    return file.with_suffix(".record")
