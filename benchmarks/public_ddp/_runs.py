@@ -1,0 +1,204 @@
+"""Runs one program under one launcher, on new hosts that have no route out."""
+
+from __future__ import annotations
+
+import compileall
+import contextlib
+import functools
+import json
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from common._processes import Launch, Process, Run
+from common._stored_rows import Row
+from common.netns import Lab
+from public_ddp._figures import figures_of, last_epoch_loss, read_events
+from public_ddp._programs import COMMITS, EPOCHS, PROGRAMS
+
+SHIM = Path(__file__).resolve().parent / "shim"
+SLEEP = 0.06
+"""The fast rank's seconds for an optimizer step with equal batches. The shim triples them on the
+slow rank. Even with tiny models, a step's Python takes 15 to 40 ms, which no share shortens."""
+LINK = "10gbit"
+"""So fast that thinwire's two hosts differ from torchrun's one only in the launcher."""
+DEADLINE = 300.0
+"""Seconds for one run."""
+ENVIRONMENT = {
+    "HF_HUB_OFFLINE": "1",
+    "HF_HUB_DISABLE_TELEMETRY": "1",
+    "WANDB_MODE": "disabled",
+    "DO_NOT_TRACK": "1",
+    "RES_OPTIONS": "attempts:0",  # torch's store waits seconds for a name server
+    "OMP_NUM_THREADS": "1",
+    "CUDA_VISIBLE_DEVICES": "",
+    "PYTHONUNBUFFERED": "1",
+}
+
+
+class RunError(Exception):
+    """A run has given no figures."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Setup:
+    """What all runs share.
+
+    Args:
+        clones: The folder with the repositories.
+        source: The folder that holds the package thinwire.
+        work: A temporary folder for the programs' files and data.
+        logs: The folder that gets each host's output, and thinwire's lines.
+        epoch_steps: The optimizer steps of an epoch, without a last short batch.
+    """
+
+    clones: Path
+    source: Path
+    work: Path
+    logs: Path
+    epoch_steps: int
+
+
+def clone_of(clones: Path, name: str) -> Path:
+    return clones / PROGRAMS[name].repository.partition("/")[2]
+
+
+def has_commit(clones: Path, name: str) -> bool:
+    commit = COMMITS[PROGRAMS[name].repository]
+    command = ["git", "-C", clone_of(clones, name), "cat-file", "-e", commit]
+    return subprocess.run(command, capture_output=True).returncode == 0
+
+
+def _files(setup: Setup, name: str) -> Path:
+    """The program's files as they were committed, whatever the clone's work tree holds."""
+    program = PROGRAMS[name]
+    folder = setup.work / name
+    if not folder.exists():
+        folder.mkdir()
+        tree = f"{COMMITS[program.repository]}:{program.folder}"
+        git = ["git", "-C", clone_of(setup.clones, name), "archive", tree, *program.paths]
+        subprocess.run(["tar", "-x", "-C", folder], input=subprocess.check_output(git), check=True)
+        compileall.compile_dir(folder, quiet=2)
+    return folder
+
+
+def _data(setup: Setup, name: str) -> Path:
+    program = PROGRAMS[name]
+    num_samples = program.num_samples(setup.epoch_steps)
+    folder = setup.work / f"{program.write_data.__name__}-{num_samples}"
+    if not folder.exists():
+        folder.mkdir()
+        program.write_data(folder, num_samples)
+    return folder
+
+
+def _script(setup: Setup, name: str, num_hosts: int) -> list[str]:
+    program = PROGRAMS[name]
+    host_ranks = 2 // num_hosts
+    command = program.command.format(
+        data=shlex.quote(str(_data(setup, name))),
+        epochs=EPOCHS,
+        batch=program.batch,
+        accumulation=program.accumulation,
+        hosts=num_hosts,
+        host_ranks=host_ranks,
+        host_batch=host_ranks * program.batch,
+    )
+    return shlex.split(command)
+
+
+def _environment(setup: Setup, name: str, folder: Path) -> dict[str, str]:
+    program = PROGRAMS[name]
+    shim = {
+        "program": name,
+        "batch": program.batch,
+        "num_samples": program.num_samples(setup.epoch_steps),
+        "sleep": SLEEP / program.accumulation,
+        "events": str(folder),
+    }
+    path = os.pathsep.join(map(str, (SHIM, setup.source, setup.clones / "site")))
+    state = setup.logs / "state"  # thinwire writes the details of an error there
+    own = {"SHIM": json.dumps(shim), "PYTHONPATH": path, "XDG_STATE_HOME": str(state)}
+    return os.environ | ENVIRONMENT | own
+
+
+def _wait(is_done: Callable[[], object], hosts: Sequence[Process]) -> None:
+    until = time.monotonic() + DEADLINE
+    while not is_done():
+        if any(host.run.code for host in hosts):
+            raise RunError(f"exit codes {[host.run.code for host in hosts]}")
+        if time.monotonic() > until:
+            raise RunError(f"no end after {DEADLINE:.0f} s")
+        time.sleep(0.05)
+
+
+def _launch(setup: Setup, name: str, side: str, folder: Path, label: str) -> list[Run]:
+    """Run the side's commands to their end. Each host has its own copy of the program."""
+    num_hosts = 1 if side == "torchrun" else 2
+    script = _script(setup, name, num_hosts)
+    for host in range(num_hosts):
+        shutil.copytree(_files(setup, name), folder / f"host{host}")
+    hosts: list[Process] = []
+    with Lab(num_hosts, LINK) as lab, contextlib.ExitStack() as stack:
+
+        def start(*words: str) -> None:
+            host = len(hosts)
+            launch = Launch(
+                words=[sys.executable, "-m", *words, *script],
+                folder=folder / f"host{host}",
+                env=_environment(setup, name, folder),
+                log=setup.logs / f"{label}-{side}-host{host}.log",
+                popen=functools.partial(lab.start_on, host, process_group=0),
+            )
+            hosts.append(Process(launch))
+            stack.callback(hosts[-1].close)
+
+        if side == "torchrun":
+            start("torch.distributed.run", "--nproc-per-node", "2")
+        else:
+            start("thinwire", "run", "--hosts", "2", "--no-send")
+            invitations = functools.partial(hosts[0].run.find, r"thinwire join (\S+)")
+            _wait(invitations, hosts)
+            start("thinwire", "join", invitations()[0][1])
+        _wait(lambda: all(host.run.code == 0 for host in hosts), hosts)
+    return [host.run for host in hosts]
+
+
+def _keep_thinwires_lines(logs: Path, label: str) -> None:
+    """From the hosts' logs, which a failed run has too. Their lines begin with the time."""
+    kept = []
+    for host, log in enumerate(sorted(logs.glob(f"{label}-thinwire-host?.log"))):
+        for line in log.read_text("utf-8").splitlines():
+            if line.lstrip().partition(" ")[2].startswith("thinwire"):
+                kept.append(f"host{host} {line}\n")
+    (logs / f"{label}-lines.log").write_text("".join(kept), "utf-8")
+
+
+def measure(setup: Setup, name: str, side: str, label: str) -> Row:
+    """The figures of one run. Its logs' names begin with `label`."""
+    program = PROGRAMS[name]
+    with tempfile.TemporaryDirectory(dir=setup.work) as temporary:
+        folder = Path(temporary)
+        try:
+            runs = _launch(setup, name, side, folder, label)
+        finally:
+            if side == "thinwire":
+                _keep_thinwires_lines(setup.logs, label)
+        ranks = [read_events(folder / f"rank{rank}.jsonl") for rank in (0, 1)]
+    if not all(ranks):
+        raise RunError("a rank has not trained")
+    if not program.pattern:
+        metric = last_epoch_loss(ranks, EPOCHS)
+    elif matches := runs[0].find(program.pattern):
+        metric = float(matches[-1][1])
+    else:
+        raise RunError("the program has printed no metric")
+    command_seconds = max(run.began + run.seconds for run in runs) - runs[0].began
+    return figures_of(ranks) | {"command": round(command_seconds, 2), "metric": metric}

@@ -1,0 +1,52 @@
+"""The sleeps that stand for GPUs, and the record of what a rank has computed.
+
+Each event is a line of JSON in the rank's file. The clock is the same for all processes.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from typing import Any
+
+from _shim_patching import wrap
+
+SETTINGS = json.loads(os.environ["SHIM"])
+RANK = int(os.environ["RANK"])
+SLOWDOWNS = (1, 3)
+FIXED = 0.1
+"""The part of an equal batch's sleep that doesn't shrink with the batch, like a GPU's launches."""
+
+
+def note(kind: str, **values: float) -> None:
+    event = {"kind": kind, "time": time.monotonic(), "process": os.getpid(), **values}
+    with open(f"{SETTINGS['events']}/rank{RANK}.jsonl", "a", encoding="utf-8") as file:
+        file.write(json.dumps(event) + "\n")
+
+
+def pace(model_class: type) -> None:
+    """Let each training forward pass of such a model sleep by its number of samples."""
+    import torch
+
+    def forward(plain: Any, model: Any, batch: Any, *args: Any, **kwargs: Any) -> Any:
+        if model.training and torch.is_grad_enabled():
+            size = FIXED + (1 - FIXED) * len(batch) / SETTINGS["batch"]
+            seconds = SETTINGS["sleep"] * SLOWDOWNS[RANK] * size
+            note("pass", samples=len(batch), sleep=seconds, cpu=time.thread_time())
+            time.sleep(seconds)
+        return plain(model, batch, *args, **kwargs)
+
+    wrap(model_class, "forward", forward)
+
+
+def note_steps(_: Any) -> None:
+    from torch.optim.optimizer import register_optimizer_step_post_hook
+
+    register_optimizer_step_post_hook(lambda optimizer, *_: note("step", optimizer=id(optimizer)))
+
+
+def note_loss(loss: Any, num_samples: int) -> None:
+    """Call it where the program computes its loss, since a launcher may weight `backward`'s."""
+    if loss.requires_grad:
+        note("loss", loss=loss.detach().mean().item(), samples=num_samples)

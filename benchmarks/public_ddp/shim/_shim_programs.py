@@ -1,0 +1,225 @@
+"""What each program needs beyond its flags: a tiny model, small images, or an older library."""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Callable
+from typing import Any
+
+from _shim_cuda import pretend_cuda, use_gloo
+from _shim_pace import SETTINGS, note_loss, note_steps, pace
+from _shim_patching import add_module, after_import, ignore_argument, wrap
+
+SIDE = 16
+"""The pixels of an image's side, as in the data."""
+
+
+def _models() -> Any:
+    """Imported late, because it imports torch."""
+    import _shim_models
+
+    return _shim_models
+
+
+def _add_to_torchvision(torchvision: Any) -> None:
+    from torchvision.models._api import register_model
+
+    torchvision.models.tiny = register_model("tiny")(_models().Classifier)
+    register_model("tiny_fcn")(_models().Segmenter)
+
+
+def _shrink_crops(torchvision: Any) -> None:
+    """For a program that has ImageNet's 224 and 256 pixels in its code."""
+
+    def init(plain: Any, transform: Any, _: Any, *args: Any, **kwargs: Any) -> None:
+        plain(transform, SIDE, *args, **kwargs)
+
+    for name in ("RandomResizedCrop", "Resize", "CenterCrop"):
+        wrap(getattr(torchvision.transforms, name), "__init__", init)
+
+
+def imagenet() -> None:
+    after_import("torch", pretend_cuda)  # it uses DDP only on CUDA
+    after_import("torchvision", _add_to_torchvision)
+    after_import("torchvision", _shrink_crops)
+
+
+def mingpt() -> None:
+    def forward(plain: Any, model: Any, tokens: Any, *args: Any) -> Any:
+        logits, loss = plain(model, tokens, *args)
+        note_loss(loss, len(tokens))
+        return logits, loss
+
+    def change_model(module: Any) -> None:
+        wrap(module.GPT, "forward", forward)
+        pace(module.GPT)
+
+    after_import("torch", pretend_cuda)
+    after_import("model", change_model)
+    add_module("boto3")  # only for snapshots on S3
+
+
+def multinode() -> None:
+    """Its placeholders have one class, so that the loss is always zero. These have ten."""
+
+    def init(plain: Any, layer: Any, num_inputs: int, _: int) -> None:
+        plain(layer, num_inputs, 10)
+
+    def cross_entropy(plain: Any, scores: Any, labels: Any) -> Any:
+        loss = plain(scores, labels)
+        note_loss(loss, len(labels))
+        return loss
+
+    def change_placeholders(datautils: Any) -> None:
+        from torch import nn
+
+        datautils.MyTrainDataset = _models().points
+        wrap(nn.Linear, "__init__", init)
+        wrap(nn.functional, "cross_entropy", cross_entropy)
+        pace(nn.Linear)
+
+    after_import("torch", pretend_cuda)
+    after_import("datautils", change_placeholders)
+
+
+def classification() -> None:
+    after_import("torch", pretend_cuda)
+    after_import("torchvision", _add_to_torchvision)
+
+
+def segmentation() -> None:
+    def init(plain: Any, preset: Any, **options: Any) -> None:
+        sizes = {name: SIDE for name in ("base_size", "crop_size") if name in options}
+        plain(preset, **options | sizes)
+
+    def shrink(presets: Any) -> None:
+        wrap(presets.SegmentationPresetTrain, "__init__", init)
+        wrap(presets.SegmentationPresetEval, "__init__", init)
+
+    classification()
+    after_import("presets", shrink)
+    add_module("pycocotools", mask=None)  # only for COCO
+
+
+def dit() -> None:
+    def add_model(models: Any) -> None:
+        def tiny(input_size: int, num_classes: int) -> Any:
+            shape = {"depth": 1, "hidden_size": 32, "num_heads": 2}
+            return models.DiT(input_size=SIDE // 8, num_classes=num_classes, **shape)
+
+        models.DiT_models["tiny"] = tiny
+        pace(models.DiT)
+        add_module("diffusers")
+        add_module("diffusers.models", AutoencoderKL=_models().Autoencoder)
+
+    def losses(plain: Any, *args: Any) -> Any:
+        terms = plain(*args)
+        note_loss(terms["loss"], len(terms["loss"]))
+        return terms
+
+    def keep_size(torchvision: Any) -> None:
+        """The script's only Lambda would enlarge each image to 256 pixels."""
+        wrap(torchvision.transforms.Lambda, "__call__", lambda _, transform, image: image)
+
+    def init(plain: Any, optimizer: Any, *args: Any, **options: Any) -> None:
+        """At the rate in its code, the loss would hardly move in so few steps."""
+        plain(optimizer, *args, **options | {"lr": 0.01})
+
+    after_import("torch", pretend_cuda)
+    after_import("torch", lambda torch: wrap(torch.optim.AdamW, "__init__", init))
+    after_import("torchvision", keep_size)
+    after_import("models", add_model)
+    after_import("diffusion", lambda x: wrap(x.SpacedDiffusion, "training_losses", losses))
+
+
+def timm() -> None:
+    def add_model(timm: Any) -> None:
+        @timm.models.register_model
+        def tiny(**options: Any) -> Any:
+            return _models().Classifier(**options)
+
+    after_import("timm", add_model)
+
+
+def mae() -> None:
+    def restore_old_names(timm: Any) -> None:
+        import numpy as np
+        from timm.optim import optim_factory, param_groups_weight_decay
+
+        timm.__version__ = "0.3.2"  # the script asserts it
+        optim_factory.add_weight_decay = param_groups_weight_decay
+        ignore_argument(timm.models.vision_transformer.Block, "__init__", "qk_scale")
+        np.float = float
+
+    def forward(plain: Any, model: Any, images: Any, **options: Any) -> Any:
+        outputs = plain(model, images, **options)
+        note_loss(outputs[0], len(images))
+        return outputs
+
+    def add_model(models: Any) -> None:
+        kind = models.MaskedAutoencoderViT
+        encoder = {"embed_dim": 16, "depth": 1, "num_heads": 1}
+        decoder = {f"decoder_{name}": value for name, value in encoder.items()}
+        models.tiny = functools.partial(kind, img_size=SIDE, patch_size=8, **encoder, **decoder)
+        wrap(kind, "forward", forward)
+        pace(kind)
+
+    after_import("torch", pretend_cuda)
+    after_import("timm", restore_old_names)
+    after_import("models_mae", add_model)
+    add_module("torch._six", inf=math.inf)
+
+
+def swin() -> None:
+    def restore_old_names(_: Any) -> None:
+        from timm.scheduler import CosineLRScheduler
+
+        ignore_argument(CosineLRScheduler, "__init__", "t_mul")
+
+    after_import("torch", pretend_cuda)
+    after_import("timm", restore_old_names)
+    after_import("models.swin_transformer", lambda module: pace(module.SwinTransformer))
+
+
+def deit() -> None:
+    def add_model(timm: Any) -> None:
+        kind = timm.models.VisionTransformer
+
+        @timm.models.register_model
+        def tiny(img_size: int, num_classes: int, **_: Any) -> Any:
+            shape = {"patch_size": 8, "embed_dim": 32, "depth": 1, "num_heads": 2}
+            return kind(img_size=img_size, num_classes=num_classes, **shape)
+
+        pace(kind)
+        timm.data.transforms._pil_interp = timm.data.transforms.str_to_pil_interp
+
+    after_import("torch", pretend_cuda)
+    after_import("timm", add_model)
+
+
+def accelerate() -> None:
+    def replace_model(timm: Any) -> None:
+        """The script names a pretrained ResNet-50 in its code."""
+        timm.create_model = lambda _, **options: _models().Classifier(**options)
+
+    after_import("torchvision", _shrink_crops)
+    after_import("timm", replace_model)
+
+
+def lightning() -> None:
+    after_import("torchvision", _add_to_torchvision)
+    after_import("torchvision", _shrink_crops)
+
+
+_PROGRAMS: list[Callable[[], None]] = [
+    *(imagenet, mingpt, multinode, classification, segmentation, dit),
+    *(timm, mae, swin, deit, accelerate, lightning),
+]
+
+
+def install() -> None:
+    after_import("torch", use_gloo)
+    after_import("torch", note_steps)
+    prepare = next(x for x in _PROGRAMS if x.__name__ == SETTINGS["program"])
+    prepare()

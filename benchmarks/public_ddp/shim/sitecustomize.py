@@ -1,0 +1,14 @@
+"""What unequal_batches.py puts into each rank, so that a public program needs no edit.
+
+It knows nothing of thinwire, and both launchers' ranks get it alike. The variable SHIM holds the
+settings as JSON: the "program", its "batch" for each rank, the "num_samples" of an epoch, the
+"sleep" of rank 0 for that batch, and the folder for the "events".
+"""
+
+import os
+
+# The launchers inherit the variable too, and must see the machine as it is.
+if "SHIM" in os.environ and "RANK" in os.environ:
+    import _shim_programs
+
+    _shim_programs.install()
