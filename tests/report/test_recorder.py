@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 
 import pytest
 
@@ -53,6 +54,14 @@ def test_a_kill_at_any_byte_loses_at_most_the_line_being_written(tmp_path, make_
         with Recorder(folder) as recorder:
             recorder.write(Note(run="ddp/0", time=0.0, text="continued"))
         assert _notes(folder) == [*texts[:complete], "continued"]
+
+
+@pytest.mark.skipif(WINDOWS, reason="it has no fork")
+def test_a_forked_worker_that_has_the_file_open_doesnt_keep_it_locked(tmp_path):
+    with Recorder(tmp_path) as recorder:
+        inherited = os.dup(recorder._file)
+    Recorder(tmp_path).close()
+    os.close(inherited)
 
 
 def test_a_part_is_written_by_one_process_only(tmp_path):

@@ -17,7 +17,7 @@ from types import TracebackType
 import msgspec
 
 from thinwire._base.observing import tell
-from thinwire._base.system.files import lock, open_descriptor, reserve
+from thinwire._base.system.files import lock, open_descriptor, reserve, unlock
 from thinwire.errors import InputError, ThinwireError
 from thinwire.report.record import End, Eval, Line, Note, Step
 
@@ -110,6 +110,8 @@ class Recorder:
         except OSError as error:
             raise self._unwritable(error) from None
         finally:
+            with contextlib.suppress(OSError):
+                unlock(file)
             os.close(file)
 
     def __enter__(self) -> Recorder:

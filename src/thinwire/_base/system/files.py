@@ -44,6 +44,15 @@ def write_at(descriptor: int, data: bytes, offset: int) -> None:
         os.write(descriptor, data)
 
 
+def unlock(descriptor: int) -> None:
+    """Give up `lock`. Closing isn't enough where a forked child, such as a loader's worker, still
+    has the file open."""
+    if sys.platform != "win32":
+        import fcntl
+
+        fcntl.flock(descriptor, fcntl.LOCK_UN)
+
+
 def lock(descriptor: int, *, wait: bool = False) -> None:
     """Keep other lockers out of an open file until it is closed. Anybody can still read it.
 
