@@ -100,7 +100,8 @@ def host_run(request: Hosting) -> None:
     """
     Program.of(request.command).check()
     check_processes(request.processes)
-    _check_method(request.method, request.parts)  # before an invitation is sent on in vain
+    # Before an invitation is sent on in vain.
+    _check_method("split" if "--split" in request.options else request.method, request.parts)
     options = [*(["--method", request.method] if request.method else []), *request.options]
     if request.parts is not None:
         options += ["--parts", request.parts]
@@ -177,7 +178,7 @@ def _before_torch() -> None:
 
 
 def _check_method(method: str | None, parts: str | None) -> None:
-    if method is not None or parts is not None:
+    if method not in (None, "split") or parts is not None:
         _before_torch()
         from thinwire.run._unedited.rank import check_method, check_parts
 

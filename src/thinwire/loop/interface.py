@@ -9,7 +9,7 @@ from thinwire.loop.batches._unequal import UnequalBatches
 from thinwire.loop.core._control import Control
 from thinwire.loop.core._generators import Generators
 from thinwire.loop.core._loop import Loop
-from thinwire.loop.core._losses import watch_losses
+from thinwire.loop.core._losses import nodes_behind, watch_losses
 from thinwire.loop.core._model_hooks import add_forward_pre_hook
 from thinwire.loop.core._optimizer import OptimizerPatch, optimized
 from thinwire.loop.core._refuse import Unsuited
@@ -107,6 +107,7 @@ __all__ = [
     "is_complete",
     "keep_frozen",
     "method_name",
+    "nodes_behind",
     "open_hook",
     "open_hooks",
     "optimized",

@@ -44,6 +44,9 @@ _MAX_WITHHELD = 12
 
 Say = Callable[[str], None]
 
+_OPTIONS = re.compile(r"(--method\0[^\0]+\0)?(--[a-z]+\0)*(--parts\0[^\0]+\0)?")
+"""What the first host may ask of a joiner's ranks, with a null byte after each word."""
+
 
 class ChangedError(InputError):
     """A file has changed on the first host while it was sent."""
@@ -136,9 +139,7 @@ class Receiver:
         elif warning:
             self._warning = warning
             self._say(warning)
-        if not re.fullmatch(
-            r"(--method\0[^\0]+\0)?(--[a-z]+\0)*", "".join(f"{o}\0" for o in offer.options)
-        ):
+        if not _OPTIONS.fullmatch("".join(f"{option}\0" for option in offer.options)):
             raise InputError(f"{first} gives options that no run has: {offer.options!r}")
         self.words = [*offer.options, *(self._script or offer.command)]
         if self._script:

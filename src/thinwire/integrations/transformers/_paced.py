@@ -55,6 +55,8 @@ class _RecordingSampler:
         return len(self._batches)
 
     def __getattr__(self, name: str) -> Any:
+        if name == "_batches":  # of a copy that is being made
+            raise AttributeError(name)
         return getattr(self._batches, name)
 
 

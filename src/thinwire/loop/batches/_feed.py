@@ -25,7 +25,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from thinwire._base.patching import patch
 from thinwire._base.torch_internals import NEXT_BATCH, NEXT_INDICES, loader_parts, tree_leaves
-from thinwire.loop.batches._orders import Order, OrderError, plain_indices
+from thinwire.loop.batches._orders import Order, OrderError, plain_indices, samplers_in
 from thinwire.loop.batches._sizes import Sizes, in_proportion
 from thinwire.loop.record._journal import num_samples
 
@@ -140,6 +140,7 @@ class Feed:
     Attributes:
         current: the pass that the script trains on.
         models: the wrapped models, whose mode says whether a new pass is going to train.
+        named: the batch sampler of a trainer's loader. A Trainer reads it in evaluation mode.
         allowed_skips: batches of a new size that may be skipped, as a script skips bad ones.
         ahead: the most rows that were lately drawn before their step had ended.
         shapes_vary: whether the inputs' sizes have depended on more than their number of samples.
@@ -156,6 +157,7 @@ class Feed:
     ):
         self.current: Pass | None = None
         self.models: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
+        self.named: Any = None
         self.allowed_skips = 0
         self.ahead = 0
         self.shapes_vary = False
@@ -247,15 +249,17 @@ class Feed:
         return new
 
     def _guess(self, new: Pass) -> None:
-        """Fixed shares can't wait for a step to show the training's loader. It is the one that is
-        begun while a wrapped model is in training mode, and no other is being trained on."""
+        """Fixed shares can't wait for a step to show the training's loader. It is the one that a
+        trainer has named, or that is begun while a wrapped model is in training mode, and no other
+        is being trained on."""
         current = self.current
         if current is not None and current.batches is new.batches:
             new.guessed = current.guessed
             return
         if current is not None and not current.is_exhausted and current in self._passes.values():
             return
-        new.guessed = any(ddp.training and ddp.module.training for ddp in self.models)
+        is_named = any(part is self.named for part in samplers_in(new.batches, new.dataset))
+        new.guessed = is_named or any(ddp.module.training for ddp in self.models)
         last, self._guessed = self._guessed, new if new.guessed else None
         is_repeated = current is None and last is not None and last.batches is new.batches
         if is_repeated and last is not None and last.is_exhausted and not last.evaluates:

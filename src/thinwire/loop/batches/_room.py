@@ -11,7 +11,7 @@ import torch
 from thinwire._base.devices import spare_memory
 
 _USABLE = 0.8
-"""The part of the spare memory that a batch may take. The allocator loses some to fragments."""
+"""The part of a GPU's room that a larger batch may fill. The allocator loses some to fragments."""
 
 
 class Room(NamedTuple):
@@ -48,7 +48,7 @@ def largest_batches(rooms: Sequence[Room | None], batch: int, shapes_vary: bool)
 
     >>> rooms = [Room(used=100, spare=500, batch=32), Room(used=100, spare=100, batch=32)]
     >>> largest_batches(rooms, 32, False), largest_batches(rooms, 32, True)
-    ([160.0, 57.6], [83.2, 32])
+    ([153.6, 51.2], [83.2, 32])
     """
     smallest = min((room.used + room.spare for room in rooms if room), default=0)
     largest: list[float] = []
@@ -59,5 +59,6 @@ def largest_batches(rooms: Sequence[Room | None], batch: int, shapes_vary: bool)
             excess = room.used + room.spare - smallest
             largest.append(batch + batch * _USABLE * excess / smallest if excess else batch)
         else:
-            largest.append(room.batch + room.batch * _USABLE * room.spare / room.used)
+            usable = _USABLE * (room.used + room.spare)
+            largest.append(max(room.batch * usable / room.used, room.batch))
     return largest

@@ -24,9 +24,9 @@ from thinwire._base.observing import tell
 from thinwire._base.parts import Parts
 from thinwire._base.patches import COLLECTIVES
 from thinwire._base.patching import patch, patch_everywhere
-from thinwire._base.torch_internals import inside_join, tree_map_only
+from thinwire._base.torch_internals import inside_join, tree_leaves, tree_map_only
 from thinwire.loop.batches._balancer import Balancer, Mode
-from thinwire.loop.batches._feed import Feed, Row
+from thinwire.loop.batches._feed import Feed, Row, tensors_in
 from thinwire.loop.batches._guards import (
     SamplerLength,
     assumes_equal_sizes,
@@ -36,12 +36,16 @@ from thinwire.loop.batches._guards import (
 )
 from thinwire.loop.batches._orders import refuse_collective, samplers_in
 from thinwire.loop.batches._trial import EQUAL_FLAG, Trial
-from thinwire.loop.core._losses import watch_losses
+from thinwire.loop.core._losses import nodes_behind, watch_losses
+from thinwire.loop.data._schedule import Schedule, schedule_watchers
 from thinwire.loop.hooks._base import AbstractHook, hook_of, open_hooks
 from thinwire.loop.hooks._buckets import has_other_hook
 from thinwire.loop.hooks._fallback import spans_run
 from thinwire.loop.launch import current_launch
 from thinwire.loop.public import rank, size
+
+_OUTPUT = "an output of the model that thinwire trains"
+"""Marks a node of autograd's graph."""
 
 
 class UnequalBatches:
@@ -68,12 +72,15 @@ class UnequalBatches:
         self._tried_kind: type | None = None
         self._suspect = ""
         self._has_evaluated = False
+        self._is_own_loss = False
         self._reshaping = contextlib.ExitStack()
         self._checked_shapes = False
         self._length_read: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
         self._watched_batches: Any = None
         self._has_warned = False
         self._feed.watch(self.undo)
+        schedule_watchers.append(self._on_schedule)
+        self.undo.callback(schedule_watchers.remove, self._on_schedule)
         self._sampler_length = SamplerLength(self._on_length, self.undo)
         self.undo.callback(patch("torch.autograd.backward", self._on_backward))
         self.undo.callback(watch_losses(self._on_loss))
@@ -84,6 +91,9 @@ class UnequalBatches:
     def on_wrap(self, ddp: DistributedDataParallel) -> None:
         """A model has been wrapped."""
         self._feed.models.add(ddp)
+
+    def _on_schedule(self, schedule: Schedule) -> None:
+        self._feed.named = getattr(schedule.loader, "batch_sampler", None)
 
     def before_forward(
         self, ddp: DistributedDataParallel, args: Sequence[Any], kwargs: Mapping[str, Any]
@@ -108,11 +118,14 @@ class UnequalBatches:
         if is_new_row and (row := self._feed.row) is not None and row.is_divided:
             self._check_divided(ddp, row)
 
-    def after_forward(self, ddp: DistributedDataParallel) -> None:
+    def after_forward(self, ddp: DistributedDataParallel, output: Any) -> None:
         """That call has returned. It may have begun a new stage of the training."""
         self._reshaping.close()
         if self._is_on and torch.is_grad_enabled() and not inside_backward():
             self._balancer_for(ddp)
+            for tensor in tensors_in([output]) if self._is_divided else ():
+                if tensor.grad_fn is not None:
+                    tensor.grad_fn.metadata[_OUTPUT] = True
 
     def _balancer_for(self, ddp: DistributedDataParallel) -> Balancer | None:
         hook = hook_of(ddp.module)
@@ -178,16 +191,26 @@ class UnequalBatches:
         if inside_backward():  # a checkpointed layer's pass has the weight in its gradients
             return plain(*args, **kwargs)
         self._feed.on_backward()
-        weight = 1.0 if self._balancer is None else self._balancer.gradient_weight()
-        if weight == 1.0:
+        tensors = args[0] if args else kwargs["tensors"]
+        balancer = self._balancer
+        self._is_own_loss = False
+        if balancer is None or not self._is_divided:
             return plain(*args, **kwargs)
-        tensors = args[0] if args else kwargs.pop("tensors")
+        self._is_own_loss = _comes_from(tensors, balancer.hook.model)
+        if not self._is_own_loss or (weight := balancer.gradient_weight()) == 1.0:
+            return plain(*args, **kwargs)
+        kwargs.pop("tensors", None)
         with torch.enable_grad():
             weighted = tree_map_only(torch.Tensor, lambda x: x * weight, tensors)
         return plain(weighted, *args[1:], **kwargs)
 
+    @property
+    def _is_divided(self) -> bool:
+        row = self._feed.row
+        return row is not None and row.is_divided
+
     def _on_loss(self, loss: torch.Tensor) -> None:
-        if self._balancer is not None and self._balancer.is_active:
+        if self._balancer is not None and self._balancer.is_active and self._is_own_loss:
             self._balancer.reporter.on_loss(loss)
 
     # What assumes equal batches.
@@ -247,3 +270,20 @@ class UnequalBatches:
                 if wrong and self.trial.has_begun:
                     self.trial.fail(wrong)
             return plain(*args, **kwargs)
+
+
+def _comes_from(losses: Any, model: torch.nn.Module) -> bool:
+    """Whether a backward pass is the model's, and not that of a copy or of a probe beside it.
+
+    Its outputs are a few nodes away. Its parameters show a loss that bypasses them, but reentrant
+    checkpointing hides them.
+    """
+    params: set[int] = set()
+    for node in nodes_behind(tree_leaves(losses)):
+        if _OUTPUT in node.metadata:
+            return True
+        if (leaf := getattr(node, "variable", None)) is not None:
+            params = params or set(map(id, model.parameters()))
+            if id(leaf) in params:
+                return True
+    return False

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import torch
@@ -35,3 +36,16 @@ def watch_losses(call: Callable[[torch.Tensor], None]) -> Callable[[], object]:
     """Call with each backward pass's scalar, without a GradScaler's factor; returns how to stop."""
     stops = _losses.add(call), scalers.add(lambda _: None)
     return lambda: [stop() for stop in stops]
+
+
+def nodes_behind(outputs: Iterable[Any]) -> Iterator[Any]:
+    """The nodes of autograd's graph behind some tensors, the nearest first. A leaf's node has the
+    tensor as `variable`."""
+    nodes = deque(getattr(output, "grad_fn", None) for output in outputs)
+    seen = set()
+    while nodes:
+        node: Any = nodes.popleft()
+        if node is not None and node not in seen:
+            seen.add(node)
+            nodes.extend(parent for parent, _ in node.next_functions)
+            yield node

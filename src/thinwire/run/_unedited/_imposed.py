@@ -164,12 +164,12 @@ class _Hooking:
     def install(self) -> None:
         """Patch torch for the rest of the process."""
         before: Any = torch.compiler.disable(self._before_forward)
-        after = torch.compiler.disable(self._after_forward)
+        after: Any = torch.compiler.disable(self._after_forward)
 
         def hooked_call(call: Any, ddp: Any, *args: Any, **kwargs: Any) -> Any:
             before(ddp, args, kwargs)
             output = call(ddp, *args, **kwargs)
-            after(ddp)
+            after(ddp, output)
             return output
 
         patch("torch.nn.parallel.DistributedDataParallel.__call__", hooked_call)
@@ -215,11 +215,11 @@ class _Hooking:
                 if any(id(param) in held for param in ddp.parameters()):
                     self._without_optimizer.remove(ddp)
 
-    def _after_forward(self, ddp: DistributedDataParallel) -> None:
+    def _after_forward(self, ddp: DistributedDataParallel, output: Any) -> None:
         if self._loss is not None:
             self._loss.after_forward()
         if self._unequal is not None:
-            self._unequal.after_forward(ddp)
+            self._unequal.after_forward(ddp, output)
         hook = self._loaders and hook_of(ddp.module)
         if self._loaders and hook and hook in self._hooks:
             self._loaders.follow(hook)

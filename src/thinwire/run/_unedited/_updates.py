@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any
@@ -12,6 +11,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from thinwire._base.patching import Patch, patch
 from thinwire._base.torch_internals import tree_leaves
+from thinwire.loop.interface import nodes_behind
 
 _WATCHED = 4
 _VALUES = 4096
@@ -41,14 +41,7 @@ def watch_updates(on_update: Callable[[], None]) -> list[Patch]:
 
 def _weights(outputs: list[Any]) -> Iterator[torch.Tensor]:
     """The leaves of the graph behind some tensors, the nearest first."""
-    nodes = deque(getattr(output, "grad_fn", None) for output in outputs)
-    seen = set()
-    while nodes:
-        node: Any = nodes.popleft()
-        if node is None or node in seen:
-            continue
-        seen.add(node)
-        nodes.extend(parent for parent, _ in node.next_functions)
+    for node in nodes_behind(outputs):
         leaf: Any = getattr(node, "variable", None)
         if (
             type(leaf) in (torch.Tensor, torch.nn.Parameter)

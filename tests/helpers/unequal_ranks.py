@@ -1,0 +1,116 @@
+"""Gives a test's ranks what `thinwire run` adds for unequal batches, and given speeds."""
+
+import contextlib
+import dataclasses
+from types import SimpleNamespace
+
+import pytest
+import torch
+import torch.distributed as dist
+from framework_hosts import gathered, said
+from torch.nn.parallel import DistributedDataParallel
+
+from thinwire._base.patching import patch
+from thinwire.loop.auto import _chooser
+from thinwire.loop.core import _timing
+from thinwire.loop.core._timing import StepTimer
+from thinwire.loop.data._timing import LoadingClock
+from thinwire.loop.interface import UnequalBatches
+from thinwire.loop.launch import current_launch, set_launch
+
+DDP = "torch.nn.parallel.DistributedDataParallel"
+
+
+class RestartError(Exception):
+    """Stands for the launcher, which would end the rank."""
+
+
+class Launcher:
+    def __init__(self):
+        self.allows = False
+
+    def allow(self):
+        self.allows = True
+
+    def forbid(self):
+        self.allows = False
+
+    def request(self, reason):
+        raise RestartError(reason)
+
+
+@contextlib.contextmanager
+def unequal(parts=None, seconds=(0.01, 0.03, 0.02), *, invited=True, exchange=0.0):
+    """Within, a sample takes rank r `run.seconds[r]`, and a pass `run.fixed[r]` more. The script's
+    model reports its samples by `run.compute`. Afterwards `run.told` has rank 0's words."""
+    rank = dist.get_rank()
+    run = SimpleNamespace(seconds=list(seconds), fixed=[0.0] * 3, now=0.0, launcher=Launcher())
+
+    def compute(samples):
+        run.now += run.fixed[rank] + samples * run.seconds[rank]
+
+    def call(plain, ddp, *args, **kwargs):
+        batches.before_forward(ddp, args, kwargs)
+        output = plain(ddp, *args, **kwargs)
+        batches.after_forward(ddp, output)
+        return output
+
+    def wrap(plain, ddp, *args, **kwargs):
+        plain(ddp, *args, **kwargs)
+        batches.on_wrap(ddp)
+
+    run.compute = compute
+    before = current_launch()
+    restart = run.launcher if invited else None
+    set_launch(dataclasses.replace(before, parts=parts, restart=restart))
+    batches = run.batches = UnequalBatches(parts)
+    try:
+        with (
+            batches.undo,
+            patch(f"{DDP}.__call__", call),
+            patch(f"{DDP}.__init__", wrap),
+            pytest.MonkeyPatch.context() as monkeypatch,
+            said() as lines,
+        ):
+            monkeypatch.setattr(StepTimer, "_busy", lambda _: run.now)
+            monkeypatch.setattr(StepTimer, "_all_waits", lambda _: 0.0)
+            monkeypatch.setattr(_timing, "LoadingClock", lambda _: LoadingClock(float))
+            monkeypatch.setattr(_chooser, "time_all_reduce", lambda *_: (0.0, exchange))
+            yield run
+            told = "\n".join(lines())
+    finally:
+        set_launch(before)
+    run.told = gathered(told)[0]
+
+
+class Rows(torch.utils.data.Dataset):
+    """Gives each sample's index, inputs and targets, in double precision."""
+
+    def __init__(self, length, seed=0):
+        generator = torch.Generator().manual_seed(seed)
+        self.x = torch.randn(length, 6, generator=generator, dtype=torch.float64)
+        self.y = self.x.roll(1, 1) + torch.randn(length, 6, generator=generator).double()
+
+    def __len__(self):
+        return len(self.x)
+
+    def __getitem__(self, index):
+        return index, self.x[index], self.y[index]
+
+
+class Net(torch.nn.Module):
+    def __init__(self, run, *more):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layers = torch.nn.Sequential(torch.nn.Linear(6, 6), *more).double()
+        self.compute = run.compute
+
+    def forward(self, x):
+        if torch.is_grad_enabled():
+            self.compute(len(x))
+        return self.layers(x)
+
+
+def wrapped(run, *more, optimizer=torch.optim.SGD, lr=0.05):
+    model = DistributedDataParallel(Net(run, *more))
+    return model, optimizer(model.parameters(), lr)

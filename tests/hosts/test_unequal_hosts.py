@@ -1,0 +1,158 @@
+"""`run --hosts` with real launchers and ranks: unequal batches, their trial, and the restart."""
+
+import json
+import re
+
+import pytest
+from pcs import Pc
+
+from thinwire.report import read_record
+
+pytestmark = [pytest.mark.distributed, pytest.mark.slow]
+
+SCRIPT = """
+import copy, json, math, pathlib, sys, torch, torch.distributed as dist
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+from thinwire.loop.core._timing import StepTimer
+
+dist.init_process_group("gloo")
+rank, habit, clock = dist.get_rank(), sys.argv[1], [0.0]
+StepTimer._busy = lambda _: clock[0]  # rank 1 needs three times as long for a sample
+torch.manual_seed(0)
+torch.set_default_dtype(torch.float64)
+x = torch.randn(1920, 16)
+data = TensorDataset(x, x.roll(1, 1) + torch.randn(1920, 16))
+net = torch.nn.Linear(16, 16)
+model = torch.nn.parallel.DistributedDataParallel(net)
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+loader = DataLoader(data, 32, sampler=DistributedSampler(data))
+samplers = [DistributedSampler(data, 2, each) for each in (0, 1)]
+
+def as_under_ddp(output, y):
+    return (output - y).square().sum() / 1024 if habit == "sum" else (output - y).square().mean()
+
+def loss_of(output, y):
+    if habit == "sum":
+        return 2 * as_under_ddp(output, y)
+    if habit == "shape" or (habit == "joiner's shape" and rank) or (habit == "late" and step > 40):
+        output = output.view(32, 16)
+    if habit == "gather":
+        dist.all_gather([torch.empty_like(y), torch.empty_like(y)], y)
+    return as_under_ddp(output, y)
+
+step, sizes, errors = 0, [], []
+try:
+    for epoch in range(2):
+        for sampler in (loader.sampler, *samplers):
+            sampler.set_epoch(epoch)
+        rows = torch.tensor([list(sampler) for sampler in samplers]).split(32, 1)
+        for row, (x, y) in zip(rows, loader):
+            if habit == "skip" and len(x) < 32:
+                continue
+            rate = optimizer.param_groups[0]["lr"] = (1 + math.cos(step / 50)) / 4
+            before = copy.deepcopy(net)
+            before.zero_grad()
+            loss = loss_of(model(x), y)
+            clock[0] += len(x) * (1, 3)[rank]
+            optimizer.zero_grad()
+            loss.backward()
+            optimizer.step()
+            dist.all_reduce(loss.detach().clone())
+            step += 1
+            sizes.append(len(x))
+            x, y = data[row.flatten()]
+            as_under_ddp(torch.nn.functional.linear(x, before.weight, before.bias), y).backward()
+            error = before.weight - rate * before.weight.grad - net.weight
+            errors.append(error.abs().max().item())
+finally:
+    dist.destroy_process_group()
+pathlib.Path(f"end-{rank}.json").write_text(json.dumps({"sizes": sizes, "errors": errors}))
+"""
+
+
+@pytest.fixture
+def pcs(tmp_path):
+    first, joiner = (Pc(tmp_path, name, torch=True) for name in ("first", "joiner"))
+    first.write({"train.py": SCRIPT})
+    yield first, joiner
+    first.stop()
+    joiner.stop()
+
+
+def trained(pcs, habit, *options):
+    first, joiner = pcs
+    joiner.join(first.host(*options, "train.py", habit)).ends_with(0)
+    first.ends_with(0)
+    assert "Traceback" not in first.output + joiner.output
+    return json.loads((first.folder / "end-0.json").read_text())
+
+
+@pytest.mark.parametrize("habit", ["mean", "sum"])
+def test_the_faster_host_gets_more_of_ddps_batch_by_default(pcs, habit):
+    end = trained(pcs, habit, "--out", "out")
+    assert (len(end["sizes"]), set(end["sizes"][15:])) == (60, {48})
+    assert max(end["errors"][30:]) < 1e-12
+    for pc in pcs:
+        assert "the ranks' batches have 48 and 16 samples from step" in pc.output
+        assert re.search(r"shares of the samples were 7\d % and 2\d %", pc.output)
+    page = (pcs[0].folder / "out/report.html").read_text()
+    assert "48 and 16 samples" in page
+    assert "shares of the samples" in page
+
+
+@pytest.mark.parametrize(
+    ("habit", "cause"),
+    [
+        ("shape", r"shape '\[32, 16\]' is invalid.*, at train.py:\d+"),
+        ("joiner's shape", r"rank 1 on joiner: RuntimeError: shape"),
+        ("skip", "skips a batch of another size"),
+    ],
+)
+def test_a_script_that_fails_the_trial_starts_again_with_equal_batches(pcs, habit, cause):
+    end = trained(pcs, habit)
+    assert end["sizes"] == [32] * 60
+    assert max(end["errors"]) < 1e-12
+    for pc in pcs:
+        (line,) = [line for line in pc.output.splitlines() if "starts again" in line]
+        assert re.search(cause, line), pc.output
+    (folder,) = (pcs[0].folder / "runs").iterdir()
+    assert [run.status for run in read_record(folder).runs] == ["ok"]
+    assert not list(pcs[0].folder.glob("rescued-*"))
+
+
+def test_a_script_that_gathers_in_each_step_is_never_tried(pcs):
+    end = trained(pcs, "gather")
+    assert end["sizes"] == [32] * 60
+    assert max(end["errors"]) < 1e-12
+    assert "batches stay equal" in pcs[0].output
+    assert "starts again" not in pcs[0].output
+
+
+def test_a_failure_after_the_trial_ends_the_run_and_names_the_flag(pcs):
+    first, joiner = pcs
+    joiner.join(first.host("train.py", "late")).ends_with(1)
+    first.ends_with(1, "with 48 and 16 samples. If the script needs equal ones, start it with")
+    assert "starts again" not in first.output
+
+
+@pytest.mark.parametrize(
+    ("options", "size"), [("--method ssgd --parts 1:3", 16), ("--parts equal", 32)]
+)
+def test_parts_hold_from_the_first_step(pcs, options, size):
+    assert trained(pcs, "sum", *options.split())["sizes"] == [size] * 60
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("--parts 3", "give auto, equal, or a number above 0 for each rank"),
+        ("--parts 3:1:1", "has 3 numbers for 2 ranks"),
+        ("--parts auto --split", "no effect with --split"),
+        ("--parts auto --method diloco:pace=speed", "Leave out one of the two"),
+    ],
+)
+def test_parts_that_dont_fit_are_refused(pcs, options, message):
+    first, _ = pcs
+    first.start("run", "--hosts", 1, "--processes", 2, *options.split(), "train.py", "mean")
+    first.ends_with(2, message)
+    assert "starting" not in first.output

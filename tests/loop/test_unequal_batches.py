@@ -1,0 +1,585 @@
+"""Ranks keep DDP's steps and samples, while their shares of each batch follow their speeds.
+
+The speeds are given, and not measured. tests/hosts/test_unequal_hosts.py has the launchers.
+"""
+
+import contextlib
+import copy
+import itertools
+import random
+from types import SimpleNamespace
+
+import pytest
+import torch
+import torch.distributed as dist
+from framework_hosts import gathered, one_model
+from torch import nn
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Sampler
+from unequal_ranks import RestartError, Rows, unequal, wrapped
+
+import thinwire as tw
+from thinwire.errors import InputError
+from thinwire.loop.interface import DealtLoaders
+
+pytestmark = [pytest.mark.distributed, pytest.mark.usefixtures("on_hosts")]
+
+
+def mean_loss(output, y):
+    return (output - y).square().mean()
+
+
+def summed_loss(output, y):
+    return (output - y).square().sum() / 96
+
+
+def loader_of(data, batch=16, **options):
+    return DataLoader(data, batch, sampler=DistributedSampler(data), **options)
+
+
+def train(run, method="auto", epochs=2, loader=None, loss_of=mean_loss, layers=(), **more):
+    """An ordinary loop. Returns each rank's batch size in each step."""
+    loader = loader or loader_of(Rows(640))
+    model, optimizer = wrapped(run, *layers)
+    after_step, sizes = more.pop("after_step", lambda *_: None), []
+    with tw.ddp_hook(model, method=method, deadline=60, **more):
+        for epoch in range(epochs):
+            getattr(loader.sampler, "set_epoch", int)(epoch)
+            for _, x, y in loader:
+                optimizer.zero_grad()
+                loss_of(model(x), y).backward()
+                optimizer.step()
+                sizes.append(len(x))
+                after_step(len(sizes), optimizer, x)
+    one_model(model)
+    return list(zip(*gathered(sizes), strict=True))
+
+
+# DDP's samples, and DDP's step.
+
+
+def draw_case(seed, size):
+    draw = random.Random(seed)
+    batch, passes = draw.choice([6, 7, 12, 16, 32]), draw.choice([1, 1, 2, 3])
+    rows = draw.randint(11, 14) * passes + draw.randrange(passes)
+    case = SimpleNamespace(batch=batch, passes=passes, drop_last=draw.random() < 0.3)
+    case.data = Rows(rows * batch * size + draw.randrange(batch * size), seed)
+    case.workers = draw.choice([0, 0, 0, 1, 2])
+    case.persistent = bool(case.workers) and draw.random() < 0.5
+    case.loss_of = (mean_loss, summed_loss)[seed % 2]
+    case.method = draw.choice(["auto", "ssgd", "wfbp" if passes == 1 else "auto"])
+    case.reads_ahead = draw.random() < 0.4
+    case.resume_at = draw.randrange(1, rows // passes) * passes
+    fixed = tuple(draw.sample([1.0, 3.0, 2.0][:size], size))
+    case.parts = draw.sample(["auto", fixed], 2)
+    case.seconds = [draw.sample([0.01, 0.03, 0.02][:size], size) for _ in range(2)]
+    return case
+
+
+def one_ahead(loader):
+    """As timm's and Accelerate's loaders do."""
+    batches = iter(loader)
+    held = next(batches)
+    for batch in batches:
+        yield held
+        held = batch
+    yield held
+
+
+def ddp_rows(case, epoch, size):
+    columns = []
+    for rank in range(size):
+        sampler = DistributedSampler(case.data, size, rank)
+        sampler.set_epoch(epoch)
+        columns.append(list(BatchSampler(sampler, case.batch, case.drop_last)))
+    return list(zip(*columns, strict=True))
+
+
+def ddp_step(case, net, rows):
+    """The weights after DDP's step on these rows."""
+    layer = copy.deepcopy(net.layers)
+    layer.zero_grad()
+    for indices in itertools.chain(*rows):
+        _, x, y = case.data[indices]
+        (case.loss_of(layer(x), y) / len(rows[0])).backward()
+    return layer[0].weight - 0.05 * layer[0].weight.grad
+
+
+def train_case(case, attempt, state, start, stop):
+    """Train from one (epoch, row) to another. Returns how many steps had unequal batches and were
+    compared with DDP's, and the weights."""
+    size, compared = dist.get_world_size(), 0
+    loading = {"num_workers": case.workers, "persistent_workers": case.persistent}
+    loading |= {"multiprocessing_context": "fork"} if case.workers else {}
+    with unequal(case.parts[attempt], case.seconds[attempt]) as run:
+        model, optimizer = wrapped(run)
+        model.module.load_state_dict(state or model.module.state_dict())
+        loader = loader_of(case.data, case.batch, drop_last=case.drop_last, **loading)
+        seen, steps = [], []
+        with tw.ddp_hook(model, method=case.method, deadline=60):
+            for epoch in range(start[0], stop[0] + 1):
+                loader.sampler.set_epoch(epoch)
+                rows = ddp_rows(case, epoch, size)
+                for row, (index, x, y) in enumerate((iter, one_ahead)[case.reads_ahead](loader)):
+                    if (epoch, row) < start:
+                        continue
+                    if (epoch, row) >= stop:
+                        break
+                    if row % case.passes == 0:
+                        expected = ddp_step(case, model.module, rows[row : row + case.passes])
+                        kind = run.batches._balancer and run.batches._balancer.loss.kind
+                    is_last = (row + 1) % case.passes == 0 or row + 1 == len(loader)
+                    with contextlib.nullcontext() if is_last else model.no_sync():
+                        case.loss_of(model(x), y).backward()
+                    seen.append((index.tolist(), sorted(itertools.chain(*rows[row]))))
+                    if is_last:
+                        optimizer.step()
+                        optimizer.zero_grad()
+                        error = (model.module.layers[0].weight - expected).abs().max().item()
+                        steps.append((kind, len(x), error))
+    for ranks in zip(*gathered(seen), strict=True):
+        assert sorted(itertools.chain(*(own for own, _ in ranks))) == ranks[0][1]
+    for ranks in zip(*gathered(steps), strict=True):
+        kind, _, error = ranks[0]
+        assert kind in (None, "mean" if case.loss_of is mean_loss else "sum")
+        if kind or case.loss_of is summed_loss:
+            assert error < 1e-12
+            compared += len({own for _, own, _ in ranks}) > 1
+    return compared, model.module.state_dict()
+
+
+@pytest.mark.parametrize(
+    ("num_hosts", "seed"),
+    [*((2, seed) for seed in range(14)), *((3, seed) for seed in range(20, 26))],
+)
+def test_a_step_has_ddps_samples_and_is_ddps_once_the_kind_of_loss_is_known(num_hosts, seed):
+    """The second training resumes inside an epoch, with other speeds and other shares."""
+    case = draw_case(seed, num_hosts)
+    first, state = train_case(case, 0, None, (0, 0), (2, case.resume_at))
+    second, _ = train_case(case, 1, state, (2, case.resume_at), (6, 0))
+    assert min(first, second) >= 5
+
+
+class Repeating(Sampler):
+    """Like DeiT's, which is no DistributedSampler, and shuffles a list in place."""
+
+    def __init__(self, length):
+        self.rank, self.num_replicas = dist.get_rank(), dist.get_world_size()
+        self.indices, self.generator = list(range(length)), random.Random(0)
+
+    def __iter__(self):
+        self.generator.shuffle(self.indices)
+        return iter([i for i in self.indices for _ in range(3)][self.rank :: 2][: len(self)])
+
+    def __len__(self):
+        return len(self.indices) // 2
+
+
+def test_another_sampler_that_knows_its_rank_keeps_its_order():
+    data, seen = Rows(640), []
+    with unequal() as run:
+        loader = DataLoader(data, 16, sampler=Repeating(640))
+        sizes = train(run, loader=loader, after_step=lambda _, __, x: seen.append(x[:, 0].tolist()))
+    plain = DataLoader(data, 16, sampler=Repeating(640))
+    expected = [x[:, 0].tolist() for _ in range(2) for _, x, _ in plain]
+    assert sizes[-2] == (24, 8)
+    for own, ddps in zip(
+        zip(*gathered(seen), strict=True), zip(*gathered(expected), strict=True), strict=True
+    ):
+        assert own[0] + own[1] == ddps[0] + ddps[1]
+
+
+# The shares.
+
+
+def test_shares_follow_a_machine_that_slows_down_and_recovers():
+    def change(step, *_):
+        run.seconds[1] = 0.03 if 40 <= step < 100 else 0.01
+
+    with unequal("auto", (0.01, 0.01)) as run:
+        sizes = train(run, epochs=8, after_step=change)
+    assert {sizes[39], sizes[-1]} == {(16, 16)}
+    assert sizes[99] == (24, 8)
+    assert set(sizes) == {(16, 16), (18, 14), (24, 8)}  # the trial's, and the slowdown's
+    step = sizes.index((24, 8)) + 1
+    assert f"have 24 and 8 samples from step {step} on, in place of 16 each" in run.told
+    assert "are equal again" in run.told
+
+
+def test_ranks_that_begin_alike_are_never_tried_by_default():
+    def slow_down(step, *_):
+        run.seconds[1] = 0.03 if step > 10 else 0.01
+
+    with unequal(None, (0.01, 0.01)) as run:
+        sizes = train(run, after_step=slow_down)
+    assert set(sizes) == {(16, 16)}
+    assert "batches" not in run.told
+
+
+def test_batches_return_to_equal_where_a_step_doesnt_shrink_with_them():
+    with unequal(None, (0.0, 0.0)) as run:
+        run.fixed = [0.1, 0.3]
+        sizes = train(run, epochs=3)
+    assert (24, 8) in sizes
+    assert set(sizes[25:]) == {(16, 16)}
+
+
+def test_a_fixed_part_of_a_step_takes_a_second_change():
+    with unequal(None, (0.001, 0.002)) as run:
+        run.fixed = [0.02, 0.04]
+        sizes = train(run, epochs=4, loader=loader_of(Rows(1280), 32))
+    times = [max(0.02 + 0.001 * a, 0.04 + 0.002 * b) for a, b in sizes]
+    assert times[-1] <= 1.05 * min(max(0.02 + 0.001 * a, 0.168 - 0.002 * a) for a in range(64))
+    assert len(set(sizes)) <= 4
+
+
+def test_fixed_shares_hold_from_the_first_step_and_leave_an_evaluation_alone():
+    data = Rows(330)
+    with unequal((3.0, 1.0)) as run:
+        model, optimizer = wrapped(run)
+        loader, held_out, sizes, tested = loader_of(data), loader_of(data), [], []
+        with tw.ddp_hook(model, method="ssgd"):
+            for _ in range(2):
+                model.eval()
+                for _, x, _ in held_out:
+                    with torch.no_grad():
+                        tested.append(len(model(x)))
+                model.train()
+                for _, x, y in loader:
+                    mean_loss(model(x), y).backward()
+                    optimizer.step()
+                    sizes.append(len(x))
+        assert len(loader) == 11
+    assert gathered(sizes) == [2 * ([24] * 10 + [8]), 2 * ([8] * 10 + [2])]
+    assert tested == 2 * ([16] * 10 + [5])
+    assert "have 24 and 8 samples, in place of 16 each" in run.told
+
+
+@pytest.mark.parametrize(("batch", "last"), [(16, (24, 8)), (8, (8, 8))])
+def test_batch_norm_keeps_eight_samples(batch, last):
+    with unequal(None, (0.01, 0.1)) as run:
+        sizes = train(run, loader=loader_of(Rows(640), batch), layers=[nn.BatchNorm1d(6)])
+    assert sizes[-1] == last
+    assert ("batch norm needs at least 8 samples" in run.told) == (batch == 8)
+
+
+@pytest.mark.parametrize(
+    ("method", "invited"),
+    [("localsgd", True), (tw.methods.Auto(pace="equal"), True), ("auto", False)],
+)
+def test_other_methods_and_launchers_keep_equal_batches_and_name_the_flag(method, invited):
+    with unequal(invited=invited) as run:
+        sizes = train(run, method)
+    assert set(sizes) == {(16, 16)}
+    assert "rank 1 needs 3.0 times as long" in run.told
+    assert "--parts auto, faster ranks get larger batches, and compute a step up to 2.0" in run.told
+
+
+def test_a_loader_that_is_made_anew_for_each_epoch_gets_shares_again():
+    class Epochs:
+        sampler = None
+
+        def __iter__(self):
+            return iter(loader_of(Rows(1280)))
+
+    with unequal() as run:
+        sizes = train(run, epochs=3, loader=Epochs())
+    assert [sizes[step] for step in (39, 79, 119)] == [(24, 8)] * 3
+
+
+# Where the weight acts.
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "loss_of", "weight"),
+    [("SGD", mean_loss, 0.75), ("SGD", summed_loss, 0.5), ("Adam", summed_loss, 0.75)],
+    ids=["SGD", "SGD of a sum", "Adam"],
+)
+def test_local_steps_are_averaged_by_the_ranks_shares(optimizer, loss_of, weight):
+    with unequal((3.0, 1.0)) as run:
+        model, stepper = wrapped(run, optimizer=getattr(torch.optim, optimizer))
+        own, averaged = [], []
+        weights = model.module.layers[0].weight
+        stepper.register_step_post_hook(lambda *_: own.append(weights[0, 0].item()))
+        with tw.ddp_hook(model, method="localsgd", every=4):
+            for _, x, y in loader_of(Rows(32 * 24)):
+                stepper.zero_grad()
+                loss_of(model(x), y).backward()
+                stepper.step()
+                averaged.append(weights[0, 0].item())
+    fast, slow = gathered(own[23])
+    assert fast != slow
+    assert averaged[23] == pytest.approx(weight * fast + (1 - weight) * slow, abs=1e-12)
+
+
+@pytest.mark.parametrize(
+    "method",
+    ["lags", "gtopk", "diloco", "streaming", "adacomm", "dpsgd", "odsgd", "asgd", "ashl", "adsp"],
+)
+def test_each_kind_of_method_learns_with_fixed_shares(method):
+    losses = []
+
+    def loss_of(output, y):
+        losses.append(mean_loss(output, y))
+        return losses[-1]
+
+    with unequal((3.0, 1.0)) as run:
+        model, optimizer = wrapped(run, lr=0.2)
+        with tw.ddp_hook(model, method=method, deadline=60):
+            for _, x, y in loader_of(Rows(32 * 200)):
+                assert len(x) == (24, 8)[dist.get_rank()]
+                optimizer.zero_grad()
+                loss_of(model(x), y).backward()
+                tw.log(loss=losses[-1])
+                optimizer.step()
+    data = Rows(32 * 200)
+    assert mean_loss(model.module.layers(data.x), data.y) < (1.1 if method != "gtopk" else 2.0)
+
+
+def test_a_server_weighs_a_commit_by_its_ranks_share(monkeypatch):
+    from thinwire.methods.changes import ChangesRule
+
+    weights, add = {}, ChangesRule.add
+
+    def noting(rule, worker, message, share):
+        weights[worker] = message.weight
+        add(rule, worker, message, share)
+
+    monkeypatch.setattr(ChangesRule, "add", noting)
+    with unequal((3.0, 1.0)) as run:
+        train(run, tw.methods.ADSP(check=1e-6), after_step=lambda *_: dist.barrier())
+    assert gathered(weights)[0] == {0: 1.5, 1: 0.5}
+
+
+@pytest.mark.parametrize("method", ["ashl", "auto"])
+def test_a_loop_that_allows_no_batches_on_demand_gets_unequal_ones(method):
+    with unequal() as run, (loaders := DealtLoaders()).undo:
+        model, optimizer = wrapped(run)
+        loader, sizes = loader_of(Rows(960)), []
+        with tw.ddp_hook(model, method=method, deadline=60) as hook:
+            for _, x, y in loader:
+                loss = mean_loss(model(x), y)
+                loaders.follow(hook)
+                loss.backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                dist.all_reduce(loss.detach())
+                sizes.append(len(x))
+    assert [own[-1] for own in gathered(sizes)] == [24, 8]
+    assert "slowest sets the pace" not in run.told
+
+
+@pytest.mark.parametrize(("method", "size"), [("ashl", {16}), ("auto", {16, 24, 8})])
+def test_ashl_prefers_batches_on_demand_and_auto_unequal_ones(method, size):
+    with unequal() as run, (loaders := DealtLoaders()).undo:
+        model, optimizer = wrapped(run)
+        loader, sizes = loader_of(Rows(960)), []
+        with tw.ddp_hook(model, method=method, deadline=60) as hook:
+            for _, x, y in loader:
+                loss = mean_loss(model(x), y)
+                loaders.follow(hook)
+                loss.backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                sizes.append(len(x))
+    assert set(itertools.chain(*gathered(sizes))) == size
+    assert ("assigns the loader's batches by speed" in run.told) == (method == "ashl")
+
+
+def test_a_rank_whose_loop_ends_first_leaves_one_model():
+    for stop in (6, 7, 13):  # around the meetings
+        with unequal("auto") as run:
+            model, optimizer = wrapped(run, optimizer=torch.optim.Adam, lr=1e-4)
+            first = model.module.layers[0].weight.detach().clone()
+            with tw.ddp_hook(model, method="localsgd", every=4, deadline=60):
+                for step, (_, x, y) in enumerate(loader_of(Rows(640))):
+                    if (step, dist.get_rank()) == (stop, 1):
+                        break
+                    mean_loss(model(x), y).backward()
+                    optimizer.step()
+        one_model(model)
+        # Weights that don't add up to 1 would scale the model.
+        assert (model.module.layers[0].weight - first).abs().max() < 0.01
+
+
+# What assumes equal batches.
+
+
+def gather_targets(output, y):
+    everybodys = [torch.empty_like(y) for _ in range(2)]
+    dist.all_gather(everybodys, y)
+    return mean_loss(output, y - torch.cat(everybodys).mean(0))
+
+
+def sum_statistics(output, y):
+    dist.all_reduce(centre := y.sum(0))
+    return mean_loss(output, y - centre / (2 * len(y)))
+
+
+def gather_objects(output, y):
+    dist.all_gather_object([None, None], y)
+    return mean_loss(output, y)
+
+
+class FromGlobalGenerator(Repeating):
+    def __iter__(self):
+        return iter(torch.randperm(len(self.indices))[self.rank :: 2].tolist())
+
+
+class AskingForItsRank(Repeating):
+    def __iter__(self):
+        return iter(self.indices[dist.get_rank() :: 2])
+
+
+class Pairs:
+    sampler = None
+
+    def __iter__(self):
+        pairs = zip(loader_of(Rows(640)), loader_of(Rows(640)), strict=True)
+        return ((index, x + other[1], y) for (index, x, y), other in pairs)
+
+
+def own_seed():
+    data = Rows(640)
+    return DataLoader(data, 16, sampler=DistributedSampler(data, seed=dist.get_rank()))
+
+
+OBSTACLES = {
+    "a gather": (lambda: {"loss_of": gather_targets}, "all_gather at test_unequal_batches.py"),
+    "statistics": (lambda: {"loss_of": sum_statistics}, "more than single numbers inside a step"),
+    "objects": (lambda: {"loss_of": gather_objects}, "all_gather_object at"),
+    "after a step": (
+        lambda: {"after_step": lambda _, __, x: dist.all_reduce(x.sum(0))},
+        "more than single numbers between two steps",
+    ),
+    "own data": (lambda: {"loader": loader_of(Rows(640, dist.get_rank()))}, "different data"),
+    "own order": (lambda: {"loader": own_seed()}, "don't divide one order"),
+    "no sampler": (lambda: {"loader": DataLoader(Rows(320), 16)}, "by a rank that it holds"),
+    "global generator": (
+        lambda: {"loader": DataLoader(Rows(640), 16, sampler=FromGlobalGenerator(640))},
+        "draws from a global random generator",
+    ),
+    "unused rank": (
+        lambda: {"loader": DataLoader(Rows(640), 16, sampler=AskingForItsRank(640))},
+        "by a rank that it holds",
+    ),
+    "two loaders": (lambda: {"loader": Pairs()}, "several loaders"),
+}
+
+
+@pytest.mark.parametrize("name", OBSTACLES)
+def test_a_script_that_shows_an_obstacle_keeps_equal_batches_and_one_line_names_it(name):
+    arguments, cause = OBSTACLES[name]
+    with unequal() as run:
+        sizes = train(run, **arguments())
+    assert set(sizes) == {(16, 16)}
+    (line,) = [line for line in run.told.splitlines() if "ranks' batches" in line]
+    assert "stay equal, although rank 1 needs 3.0 times as long" in line
+    assert cause in line
+
+
+def test_single_numbers_and_what_follows_an_epoch_are_no_obstacle():
+    def log(step, _, x):
+        dist.all_reduce(x.mean())
+        dist.all_gather_object([None, None], {"loss": 1.0, "step": step})
+        dist.barrier()
+        if step % 20 == 0:
+            dist.all_reduce(torch.ones(2))
+            dist.all_gather([torch.zeros(3), torch.zeros(3)], torch.ones(3))
+
+    with unequal() as run:
+        sizes = train(run, "auto", 3, after_step=log)
+    assert sizes[-1] == (24, 8)
+
+
+def test_syncbatchnorm_and_ddps_buffers_are_no_obstacle(monkeypatch):
+    """torch's own function gathers the statistics. Its kernels exist only for GPUs."""
+    from torch.nn.modules._functions import SyncBatchNorm
+
+    class Synchronized(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.register_buffer("mean", torch.zeros(6))
+
+        def forward(self, x):
+            settings = None, None, None, None, 1e-5, 0.1, dist.group.WORLD, 2
+            return x + SyncBatchNorm.apply(x.detach(), *settings)
+
+    monkeypatch.setattr(torch, "batch_norm_stats", lambda x, _: (x.mean(0), x.std(0)))
+    monkeypatch.setattr(torch, "batch_norm_gather_stats_with_counts", lambda x, *_: (x[0], x[0]))
+    monkeypatch.setattr(torch, "batch_norm_elemt", lambda x, *_: 0 * x)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    with unequal("auto") as run:
+        assert train(run, "ssgd", layers=[Synchronized()])[-1] == (24, 8)
+
+
+def test_statistics_that_come_later_make_the_batches_equal_again():
+    def log(step, _, x):
+        if step == 30:
+            dist.all_reduce(x.sum(0))
+
+    with unequal() as run:
+        sizes = train(run, epochs=3, after_step=log)
+    assert (sizes[29], sizes[-1]) == ((24, 8), (16, 16))
+    assert "between two steps. With --parts equal they are equal from the start" in run.told
+
+
+def test_a_late_gather_of_unequal_tensors_names_the_cause_and_the_flag():
+    def gather(step, _, x):
+        if step == 40:
+            dist.all_gather([torch.empty_like(x), torch.empty_like(x)], x)
+
+    with unequal() as run, pytest.raises(InputError) as raised:
+        train(run, after_step=gather)
+    assert "all_gather at test_unequal_batches.py" in str(raised.value)
+    assert "has [144, 48]" in str(raised.value)
+    assert "start it with --parts equal" in str(raised.value)
+    assert not run.launcher.allows
+
+
+@pytest.mark.parametrize("when", ["before", "after"])
+def test_reading_the_samplers_length_gets_a_warning(when):
+    loader = loader_of(Rows(640))
+    with unequal() as run:
+        assert when == "after" or len(loader.sampler) == 320
+        assert len(loader) == 20
+        train(run, loader=loader)
+        assert when == "before" or len(loader.sampler) == 320
+    (line,) = [line for line in run.told.splitlines() if "sampler's length" in line]
+    assert "test_unequal_batches.py:" in line
+    assert "--parts equal" in line
+
+
+class Skipping:
+    sampler = None
+
+    def __init__(self):
+        self.loader = loader_of(Rows(640))
+
+    def __iter__(self):
+        return (batch for batch in self.loader if len(batch[1]) == 16)
+
+
+def set_rate_by_samples(step, optimizer, x):
+    optimizer.param_groups[0]["lr"] *= 1 - len(x) / 10_000
+
+
+@pytest.mark.parametrize(
+    ("name", "cause"), [("skips", "skips a batch"), ("rate", "by its rank's own samples")]
+)
+def test_what_only_the_trial_shows_asks_for_a_restart(name, cause):
+    arguments = {"loader": Skipping()} if name == "skips" else {"after_step": set_rate_by_samples}
+    with unequal() as run, pytest.raises(RestartError, match=cause):
+        train(run, **arguments)
+
+
+def test_a_layer_that_still_gets_the_old_size_asks_for_a_restart():
+    class Reshaping(nn.Module):
+        def forward(self, x):
+            return x.view(16, -1)
+
+    def loss_of(output, y):
+        return mean_loss(output.flatten(), y.flatten())
+
+    with unequal() as run, pytest.raises((RestartError, tw.errors.ThinwireError)) as raised:
+        train(run, layers=[Reshaping(), nn.Tanh()], loss_of=loss_of)
+    assert "Tanh gets a tensor of shape (16, 9) for a batch of 24" in str(raised.value)
