@@ -11,7 +11,7 @@ from thinwire.report import read_record
 pytestmark = [pytest.mark.distributed, pytest.mark.slow]
 
 SCRIPT = """
-import copy, json, math, pathlib, sys, torch, torch.distributed as dist
+import copy, json, math, pathlib, sys, time, torch, torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 from thinwire.loop.core._timing import StepTimer
 
@@ -49,6 +49,11 @@ try:
         for row, (x, y) in zip(rows, loader):
             if habit == "skip" and len(x) < 32:
                 continue
+            if habit == "break" and len(x) != 32:
+                break
+            if habit == "lost" and rank and step == 12:
+                print("in the trial", flush=True)
+                time.sleep(600)
             rate = optimizer.param_groups[0]["lr"] = (1 + math.cos(step / 50)) / 4
             before = copy.deepcopy(net)
             before.zero_grad()
@@ -106,6 +111,7 @@ def test_the_faster_host_gets_more_of_ddps_batch_by_default(pcs, habit):
         ("shape", r"shape '\[32, 16\]' is invalid.*, at train.py:\d+"),
         ("joiner's shape", r"rank 1 on joiner: RuntimeError: shape"),
         ("skip", "skips a batch of another size"),
+        ("break", "skips a batch of another size"),
     ],
 )
 def test_a_script_that_fails_the_trial_starts_again_with_equal_batches(pcs, habit, cause):
@@ -132,6 +138,14 @@ def test_a_failure_after_the_trial_ends_the_run_and_names_the_flag(pcs):
     first, joiner = pcs
     joiner.join(first.host("train.py", "late")).ends_with(1)
     first.ends_with(1, "with 48 and 16 samples. If the script needs equal ones, start it with")
+    assert "starts again" not in first.output
+
+
+def test_a_host_that_is_lost_in_the_trial_ends_the_run_with_the_rescue(pcs):
+    first, joiner = pcs
+    joiner.join(first.host("train.py", "lost")).wait_for("in the trial")
+    joiner.stop()
+    first.ends_with(1, "are saved in")
     assert "starts again" not in first.output
 
 

@@ -15,7 +15,7 @@ import torch.distributed as dist
 from framework_hosts import gathered, one_model
 from torch import nn
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Sampler
-from unequal_ranks import RestartError, Rows, unequal, wrapped
+from unequal_ranks import Net, RestartError, Rows, unequal, wrapped
 
 import thinwire as tw
 from thinwire.errors import InputError
@@ -63,8 +63,8 @@ def draw_case(seed, size):
     rows = draw.randint(11, 14) * passes + draw.randrange(passes)
     case = SimpleNamespace(batch=batch, passes=passes, drop_last=draw.random() < 0.3)
     case.data = Rows(rows * batch * size + draw.randrange(batch * size), seed)
-    case.workers = draw.choice([0, 0, 0, 1, 2])
-    case.persistent = bool(case.workers) and draw.random() < 0.5
+    case.workers = draw.choice([0, 0, 0, 1, 4 - size])
+    case.persistent = bool(case.workers) and draw.random() < 0.7
     case.loss_of = (mean_loss, summed_loss)[seed % 2]
     case.method = draw.choice(["auto", "ssgd", "wfbp" if passes == 1 else "auto"])
     case.reads_ahead = draw.random() < 0.4
@@ -186,6 +186,38 @@ def test_another_sampler_that_knows_its_rank_keeps_its_order():
         zip(*gathered(seen), strict=True), zip(*gathered(expected), strict=True), strict=True
     ):
         assert own[0] + own[1] == ddps[0] + ddps[1]
+
+
+@pytest.mark.parametrize("habit", ["time first", "twelve ahead", "two steps a batch"])
+def test_a_batch_gets_its_own_weight_however_the_script_takes_it(habit):
+    def batches():
+        held = []
+        for batch in loader_of(Rows(32 * 61 - 12)):
+            held.append(batch)
+            if len(held) > {"twelve ahead": 12, "two steps a batch": 1}.get(habit, 0):
+                yield held.pop(0)
+        yield from held
+
+    class TimeFirst(Net):
+        def forward(self, x):
+            return super().forward(x.T)
+
+    with unequal() as run:
+        net = TimeFirst(run) if habit == "time first" else Net(run)
+        model = nn.parallel.DistributedDataParallel(net)
+        optimizer, weights = torch.optim.SGD(model.parameters(), 0.05), []
+        with tw.ddp_hook(model, method="auto"):
+            for _, x, y in batches():
+                for _ in range(1 + (habit == "two steps a batch")):
+                    loss = mean_loss(model(x.T if habit == "time first" else x), y)
+                    loss.register_hook(lambda weight, x=x: weights.append((len(x), float(weight))))
+                    loss.backward()
+                    optimizer.step()
+                    optimizer.zero_grad()
+    rank = dist.get_rank()
+    assert set(weights[-20:]) == {((24, 8)[rank], (1.5, 0.5)[rank]), weights[-1]}
+    assert weights[-1] == ((16, 4)[rank], (1.6, 0.4)[rank])
+    assert all(weight == 1 for size, weight in weights[:-2] if size == 16)
 
 
 # The shares.
@@ -415,6 +447,14 @@ def sum_statistics(output, y):
     return mean_loss(output, y - centre / (2 * len(y)))
 
 
+def pass_on(output, y):
+    other, theirs = 1 - dist.get_rank(), torch.empty_like(y)
+    operations = [dist.P2POp(dist.isend, y, other), dist.P2POp(dist.irecv, theirs, other)]
+    for request in dist.batch_isend_irecv(operations):
+        request.wait()
+    return mean_loss(output, y - theirs.mean(0))
+
+
 def gather_objects(output, y):
     dist.all_gather_object([None, None], y)
     return mean_loss(output, y)
@@ -446,6 +486,7 @@ def own_seed():
 OBSTACLES = {
     "a gather": (lambda: {"loss_of": gather_targets}, "all_gather at test_unequal_batches.py"),
     "statistics": (lambda: {"loss_of": sum_statistics}, "more than single numbers inside a step"),
+    "a neighbour": (lambda: {"loss_of": pass_on}, "batch_isend_irecv at"),
     "objects": (lambda: {"loss_of": gather_objects}, "all_gather_object at"),
     "after a step": (
         lambda: {"after_step": lambda _, __, x: dist.all_reduce(x.sum(0))},
@@ -559,17 +600,48 @@ class Skipping:
         return (batch for batch in self.loader if len(batch[1]) == 16)
 
 
+class Stopping(Skipping):
+    def __iter__(self):
+        return itertools.takewhile(lambda batch: len(batch[1]) == 16, self.loader)
+
+
+class Cutting(Skipping):
+    def __iter__(self):
+        return ([part[:20] for part in batch] for batch in self.loader)
+
+
+class Padding(Skipping):
+    def __iter__(self):
+        for _, x, y in self.loader:
+            yield (None, x.repeat(2, 1), y.repeat(2, 1)) if len(x) == 8 else (None, x, y)
+
+
 def set_rate_by_samples(step, optimizer, x):
     optimizer.param_groups[0]["lr"] *= 1 - len(x) / 10_000
 
 
 @pytest.mark.parametrize(
-    ("name", "cause"), [("skips", "skips a batch"), ("rate", "by its rank's own samples")]
+    ("name", "cause"),
+    [
+        ("skips", "skips a batch"),
+        ("stops", "skips a batch"),
+        ("stops in the last epoch", "skips a batch"),
+        ("cuts", "gives its model 20 of a batch's 24 samples"),
+        ("pads", "gives it the usual one"),
+        ("rate", "by its rank's own samples"),
+    ],
 )
 def test_what_only_the_trial_shows_asks_for_a_restart(name, cause):
-    arguments = {"loader": Skipping()} if name == "skips" else {"after_step": set_rate_by_samples}
-    with unequal() as run, pytest.raises(RestartError, match=cause):
-        train(run, **arguments)
+    arguments = {
+        "skips": {"loader": Skipping()},
+        "stops": {"loader": Stopping()},
+        "stops in the last epoch": {"loader": Stopping(), "epochs": 1},
+        "cuts": {"loader": Cutting()},
+        "pads": {"loader": Padding()},
+        "rate": {"after_step": set_rate_by_samples},
+    }
+    with unequal() as run, pytest.raises((RestartError, tw.errors.ThinwireError), match=cause):
+        train(run, **arguments[name])
 
 
 def test_a_layer_that_still_gets_the_old_size_asks_for_a_restart():

@@ -45,3 +45,16 @@ def test_ashl_adsp_and_auto_end_sooner_than_the_fast_machine_alone(tmp_path):
     subprocess.run([sys.executable, "-m", "thinwire", *words], cwd=tmp_path, check=True)
     alone, *others = (run.end.time for run in read_record(tmp_path / "out").runs)
     assert [0.75 < seconds / alone < 0.9 for seconds in others] == [True] * 3, (alone, others)
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+def test_unequal_batches_bring_equal_steps_near_the_machines_joint_speed(tmp_path):
+    """Together they are 4/3 as fast as the fast one, and with equal batches 2/3 as fast."""
+    (tmp_path / "two.toml").write_text(CLUSTER.replace("20 ms", "0.1 ms"))
+    (tmp_path / "train.py").write_text(SCRIPT)
+    words = "compare two.toml --methods alone,ddp,ssgd,lags,auto --parts auto --out out train.py"
+    subprocess.run([sys.executable, "-m", "thinwire", *words.split()], cwd=tmp_path, check=True)
+    alone, ddp, *others = (run.end.time for run in read_record(tmp_path / "out").runs)
+    assert ddp / alone == pytest.approx(1.5, rel=0.05)
+    assert [0.75 < seconds / alone < 0.85 for seconds in others] == [True] * 3, (alone, others)

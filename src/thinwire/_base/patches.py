@@ -215,7 +215,12 @@ register(
     ),
     Row("torch.autograd", "backward", "to weight a rank's gradient by its share"),
     Row("torch.utils.data.DistributedSampler", "__len__", "to notice a script that relies on it"),
-    Row("torch.distributed", COLLECTIVES, "to notice what assumes equal batches", "skip"),
+    Row(
+        "torch.distributed",
+        f"{COLLECTIVES} send batch_isend_irecv",
+        "to notice what assumes equal batches",
+        "skip",
+    ),
     Row(_DDP, "__init__ __call__", "to add the method, and to send only weights that differ"),
     Row("transformers.Trainer", "train evaluate predict", "to add the callback"),
     Row(f"{_LIGHTNING}.Trainer", "__init__ fit", "to name the run's ranks, and add the callback"),

@@ -15,7 +15,12 @@ from thinwire.loop.core._optimizer import OptimizerPatch, optimized
 from thinwire.loop.core._refuse import Unsuited
 from thinwire.loop.core._running import at_exit, running
 from thinwire.loop.core._schedulers import schedule_length
-from thinwire.loop.data._checks import UnequalDataWarning, sharded_loaders, warn_of_unequal
+from thinwire.loop.data._checks import (
+    OWN_DATA,
+    UnequalDataWarning,
+    sharded_loaders,
+    warn_of_unequal,
+)
 from thinwire.loop.data._loaders import order_generators, tell_epoch
 from thinwire.loop.data._reader import Reader, batch_indices
 from thinwire.loop.data._schedule import Schedule, schedule_watchers, tell_schedule
@@ -58,6 +63,7 @@ from thinwire.loop.sharding import ShardedLoader
 __all__ = [
     "KEY",
     "NO_OPTIMIZER",
+    "OWN_DATA",
     "REMEDIES",
     "AbstractHook",
     "ByRounds",

@@ -41,8 +41,8 @@ def describe_start(start: Start) -> str:
 def describe_restart(reason: str) -> str:
     """The line that says why the ranks start again."""
     return (
-        f"the script doesn't bear unequal batches, so it starts again with equal ones: {reason}. "
-        "--parts equal saves this trial"
+        f"unequal batches have failed, so the script starts again with equal ones: {reason}. To "
+        "begin with those, pass --parts equal"
     )
 
 

@@ -42,7 +42,7 @@ def check_batches(ranks: Sequence[Sequence[int]]) -> None:
             "trained twice and others never. Give all hosts "
             f"per_device_train_batch_size={min(batches)} and "
             f"gradient_accumulation_steps={accumulation}, which fits the smallest GPU. Or start "
-            "the script with `thinwire share`"
+            "the script with `thinwire share`, or with equal sizes and `thinwire run --parts 3:1`"
         )
     if all(eval_batches) and len(set(eval_batches)) > 1:
         raise InputError(

@@ -144,7 +144,7 @@ class Balancer:
             return 1.0
         if self.hook.closed or takes_local_steps(self.hook.method):
             return 1.0  # Adam and clipping would cancel it, so the updates get the weight
-        return row.sizes[self.hook.comm.rank] * len(row.sizes) / sum(row.sizes)
+        return row.factor(self.hook.comm.rank)
 
     @property
     def _sizes(self) -> Sizes:

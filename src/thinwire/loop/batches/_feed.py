@@ -27,13 +27,21 @@ from thinwire._base.patching import patch
 from thinwire._base.torch_internals import NEXT_BATCH, NEXT_INDICES, loader_parts, tree_leaves
 from thinwire.loop.batches._orders import Order, OrderError, plain_indices, samplers_in
 from thinwire.loop.batches._sizes import Sizes, in_proportion
-from thinwire.loop.record._journal import num_samples
 
-_SEVERAL_LOADERS = "the steps read from several loaders"
-_SKIPS = "the script skips a batch of another size"
+_SKIPS = "the script skips a batch of another size, or gives it the usual one"
 
 _MOST_AHEAD = 8
 """Batches that a script is taken to hold at a step's end. It has skipped any further ones."""
+
+_SEARCHED = 64
+"""Earlier rows among which an input's size is looked for, if the script holds more batches."""
+
+
+class _Layout(NamedTuple):
+    """Which axis of a model's first input counts the samples, and by what factor."""
+
+    axis: int
+    factor: Fraction
 
 
 class Row(NamedTuple):
@@ -50,6 +58,10 @@ class Row(NamedTuple):
     sizes: Sizes
     is_divided: bool
     is_full: bool
+
+    def factor(self, rank: int) -> float:
+        """A rank's samples over those that it has under DDP."""
+        return self.sizes[rank] * len(self.sizes) / sum(self.sizes)
 
 
 class Shares(NamedTuple):
@@ -172,11 +184,14 @@ class Feed:
         self._active: list[Pass] = []  # asked for a batch since the last training forward pass
         self._guessed: Pass | None = None
         self._others_in_a_row = 0
-        self._has_several = False
+        self._obstacle = ""
+        self._follows_size = True  # whether the inputs have had all samples of each equal batch
         self._ahead_in_pass = 0
         self._most_untrained = 0
+        self._latest: Pass | None = None  # over the training's loader
+        self._skipped_before = 0
         self._trained_sizes: set[int] = set()
-        self._inputs_a_sample: Fraction | None = None
+        self._layout: _Layout | None = None
         self._values_a_sample: Fraction | None = None
 
     def watch(self, undo: contextlib.ExitStack) -> None:
@@ -197,7 +212,7 @@ class Feed:
         """Why the training's batches can't be divided, as far as this rank can tell."""
         if self.current is None:
             return "the loop doesn't read its batches from a DataLoader"
-        return _SEVERAL_LOADERS if self._has_several else self.current.obstacle
+        return self._obstacle or self.current.obstacle
 
     @property
     def is_elsewhere(self) -> bool:
@@ -311,19 +326,41 @@ class Feed:
 
     def _check_skips(self, one_pass: Pass) -> None:
         """The script asks for a batch. If it holds more than ever, it has skipped one."""
-        if self.current is None or one_pass.batches is not self.current.batches:
+        if not self._may_train(one_pass):
             return
-        if one_pass.evaluates:
-            return
-        untrained = one_pass.delivered - one_pass.trained
-        last = one_pass.rows[one_pass.delivered - 1 : one_pass.delivered] if untrained else []
-        if not any(map(self._is_new_size, last)):
-            if one_pass is self.current:
-                self._most_untrained = max(self._most_untrained, untrained)
-            return
-        held = one_pass.rows[one_pass.trained : one_pass.delivered]
-        if sum(map(self._is_new_size, held)) > self._most_untrained + self.allowed_skips:
+        if self._num_new_held(one_pass):
+            self.check_held()
+        elif one_pass is self.current:
+            self._most_untrained = max(self._most_untrained, one_pass.delivered - one_pass.trained)
+
+    def check_held(self) -> None:
+        """The script is done with the batches that it has got, by a `continue` or a `break`."""
+        skipped = 0 if self._latest is None else self._num_skipped(self._latest)
+        if self._skipped_before + skipped > self.allowed_skips:
             self._on_skip(_SKIPS)
+
+    def _num_skipped(self, one_pass: Pass) -> int:
+        return max(self._num_new_held(one_pass) - self._most_untrained, 0)
+
+    def _num_new_held(self, one_pass: Pass) -> int:
+        """The batches of a new size that the script has got last, and hasn't trained on."""
+        count = 0
+        for index in reversed(range(one_pass.trained, min(one_pass.delivered, len(one_pass.rows)))):
+            if self._is_new_size(one_pass.rows[index]):
+                count += 1
+            elif one_pass.rows[index].is_full:
+                break
+        return 0 if one_pass.evaluates else count
+
+    def _may_train(self, one_pass: Pass) -> bool:
+        """Whether it is a pass over the training's loader. A new one ends the one before."""
+        if self.current is None or one_pass.batches is not self.current.batches:
+            return False
+        if self._latest is not None and self._latest is not one_pass:
+            self.check_held()
+            self._skipped_before += self._num_skipped(self._latest)
+        self._latest = one_pass
+        return not one_pass.evaluates
 
     def _is_new_size(self, row: Row) -> bool:
         is_known = row.sizes[self._rank] in self._trained_sizes
@@ -348,8 +385,10 @@ class Feed:
             current.current = min(current.current + 1, current.delivered - 1)
         if (row := self.row) is None or row is before:
             return False
-        self._match(current, num_samples(inputs))
-        self._note_shapes(inputs)
+        tensors = [tensor for tensor in tensors_in(inputs) if tensor.dim()]
+        if tensors:
+            self._match(current, tensors[0].shape)
+        self._note_shapes(tensors)
         return True
 
     def _find_pass(self) -> None:
@@ -361,35 +400,47 @@ class Feed:
         last = candidates[-1]
         has_others = any(x.batches is not last.batches and not x.is_exhausted for x in candidates)
         self._others_in_a_row = self._others_in_a_row + 1 if has_others else 0
+        comes_back = last is not self.current and last.current >= 0
+        if comes_back or self._others_in_a_row > 1:
+            self._obstacle = "the steps read from several loaders"
         if last is not self.current:
-            self._has_several |= last.current >= 0 or self._others_in_a_row > 1
             self.ahead, self._ahead_in_pass = self._ahead_in_pass, 0
             self._most_untrained = max(self._most_untrained, min(last.delivered - 1, 1))
             self.current = last
-        self._has_several |= self._others_in_a_row > 1
 
-    def _match(self, current: Pass, num_inputs: int) -> None:
+    def _match(self, current: Pass, shape: Sequence[int]) -> None:
         """Counting forward passes goes wrong if a script skips batches, or makes two steps of one.
-        That matters only where the sizes change, and there the inputs show the row."""
+        That matters only where the sizes change, and there an input's shape shows the row."""
+        now = current.current
 
-        def size_at(index: int) -> int:
-            return current.rows[index].sizes[self._rank]
+        def fits(index: int) -> bool:
+            return shape[axis] == factor * current.rows[index].sizes[self._rank]
 
-        if self._inputs_a_sample is None:
-            self._inputs_a_sample = Fraction(num_inputs, size_at(current.current))
-        factor = self._inputs_a_sample
-        if num_inputs == factor * size_at(current.current):
+        if self._layout is None:
+            own = current.rows[now].sizes[self._rank]
+            axis = list(shape).index(own) if own in shape else 0
+            self._layout = _Layout(axis, Fraction(shape[axis], own))
+        axis, factor = self._layout
+        if axis >= len(shape) or fits(now):
             return
-        indices = range(max(current.current - 1, 0), min(current.delivered, len(current.rows)))
-        found = (index for index in indices if num_inputs == factor * size_at(index))
-        current.current = next(found, current.current)
+        later = range(now + 1, min(current.delivered, len(current.rows)))
+        # An input that only seems to be a multiple of the batch would hold the count back for good.
+        earlier = range(now - 1, max(now - _SEARCHED, -1), -1) if factor == 1 else ()
+        found = next(filter(fits, [*later, *earlier]), None)
+        if found is not None:
+            current.current = found
+        elif not current.rows[now].is_divided or factor != 1:
+            self._follows_size = False
+        elif self._follows_size and self._is_new_size(current.rows[now]):
+            own = current.rows[now].sizes[self._rank]
+            self._obstacle = f"the script gives its model {shape[axis]} of a batch's {own} samples"
 
-    def _note_shapes(self, inputs: Sequence[Any]) -> None:
+    def _note_shapes(self, tensors: Sequence[torch.Tensor]) -> None:
         row = self.row
         assert row is not None
         own = row.sizes[self._rank]
         self.largest = max(self.largest, own)
-        values = sum(tensor.numel() for tensor in tensors_in(inputs) if tensor.dim())
+        values = sum(tensor.numel() for tensor in tensors)
         if self._values_a_sample is None:
             self._values_a_sample = Fraction(values, own)
         self.shapes_vary |= not values or Fraction(values, own) != self._values_a_sample
@@ -400,6 +451,7 @@ class Feed:
             self.current.trained = self.current.current + 1
         if (row := self.row) is not None:
             self._trained_sizes.add(row.sizes[self._rank])
+            self._skipped_before = 0
 
     def on_step(self) -> None:
         """An optimizer step has ended."""

@@ -83,7 +83,7 @@ def unequal_shapes(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], le
         What is wrong; "" if nothing.
     """
     tensor = _sent_tensor(args, kwargs)
-    if tensor is None or name.startswith(("all_to_all", "scatter")) or _own_collectives:
+    if tensor is None or name.startswith(("all_to_all", "scatter", "send")) or _own_collectives:
         return ""
     if not tensor.dim() or (tensor.numel() == 1 and least > 1):
         return ""

@@ -1,8 +1,9 @@
 """Whether a script's loss is a mean over its samples or a sum, from the losses of unequal batches.
 
-Take a rank with m samples of a global batch, and one with n > m. If the loss is a sum, the first
-has m / (m + n) of the two losses on average, however the samples' losses are spread. If it is a
-mean, the first has about half.
+Take a rank with m samples of a global batch, and one with n > m. On average, the first has the
+second's loss if that is a mean, and m / n of it if it is a sum. This holds however the samples'
+losses are spread, but only for totals: most batches lack the few samples that have a large loss, so
+the typical ratio of two losses would mislead.
 """
 
 from __future__ import annotations
@@ -20,6 +21,9 @@ _KEPT_BATCHES = 128
 _STANDARD_ERRORS = 4.0
 """By so many the other kind must be excluded. Waiting costs little: equal weights are unbiased."""
 
+_SMOOTHING = 0.2
+"""The part of a batch in the running size of the loss, which falls manyfold in the first steps."""
+
 
 class LossKind:
     """Collects evidence. All ranks give it the same numbers, and so reach one verdict.
@@ -30,10 +34,12 @@ class LossKind:
 
     def __init__(self) -> None:
         self.kind: Literal["mean", "sum"] | None = None
+        self._scale = 0.0
+        # What the smaller batch's loss exceeds that of a sum by: as a mean would, and as it does.
         self._batches: deque[tuple[float, float]] = deque(maxlen=_KEPT_BATCHES)
 
     def add(self, sizes: Sequence[int], losses: Sequence[float]) -> None:
-        """Take in each rank's samples and loss in one global batch.
+        """Take in each rank's samples and the size of its loss in one global batch.
 
         >>> loss = LossKind()
         >>> for noise in (0.9, 1.1, 1.0, 0.8, 1.2):
@@ -41,24 +47,32 @@ class LossKind:
         >>> loss.kind
         'mean'
         """
-        small = sizes.index(min(sizes))
-        large = sizes.index(max(sizes))
-        both = abs(losses[small]) + abs(losses[large])
-        if small == large or not 0 < both < math.inf:
+        small = losses[sizes.index(min(sizes))]
+        large = losses[sizes.index(max(sizes))]
+        ratio = min(sizes) / max(sizes)
+        if ratio == 1 or not 0 < small + large < math.inf:
             return
-        if_summed = sizes[small] / (sizes[small] + sizes[large])
-        self._batches.append((0.5 - if_summed, abs(losses[small]) / both - if_summed))
+        self._scale = self._scale or small + large
+        weight = (1 - ratio) / self._scale  # nearly equal sizes say little
+        self._batches.append((weight * (1 - ratio) * large, weight * (small - ratio * large)))
+        self._scale += _SMOOTHING * (small + large - self._scale)
         if len(self._batches) >= _LEAST_BATCHES:
             self._judge()
 
     def _judge(self) -> None:
-        """Fit a line through the origin, whose slope is 1 for a mean and 0 for a sum."""
         count = len(self._batches)
-        squares = sum(x * x for x, _ in self._batches)
-        slope = sum(x * y for x, y in self._batches) / squares
-        residuals = sum((x * (y - slope * x)) ** 2 for x, y in self._batches)
-        margin = _STANDARD_ERRORS * math.sqrt(residuals * count / (count - 1)) / squares
-        if slope > max(0.5, margin):
+        if_mean = sum(x for x, _ in self._batches)
+        if not if_mean:
+            return
+        slope = sum(y for _, y in self._batches) / if_mean  # 1 for a mean, and 0 for a sum
+
+        def margin(assumed: float) -> float:
+            errors = [y - assumed * x for x, y in self._batches]
+            squares = sum(error * error for error in errors) - sum(errors) ** 2 / count
+            return _STANDARD_ERRORS * math.sqrt(max(squares, 0.0) * count / (count - 1)) / if_mean
+
+        # A sum of losses that cancel grows with the root of their number, and has a slope near 0.5.
+        if slope > max(margin(0.0), 0.5 + 0.75 * margin(0.5)):
             self.kind = "mean"
-        elif slope < min(0.5, 1 - margin):
+        elif slope < min(0.5, 1 - margin(1.0)):
             self.kind = "sum"

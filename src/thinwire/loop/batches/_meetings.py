@@ -53,7 +53,8 @@ class Meetings:
     ):
         self.post_at = self.read_at = self._time_from = 0
         self.steps_before = 0
-        self.timer = StepTimer([loop.comm for loop in hook.loops] or [hook.comm])
+        comms = [loop.comm for loop in hook.loops] or [hook.comm]
+        self.timer = StepTimer(comms, by_work=hook.comm.simulated)
         self._hook = hook
         self._comm = hook.comm
         self._reporter = reporter
@@ -159,6 +160,7 @@ class Meetings:
                 self._meet(is_over=False)
 
     def _before_finish(self) -> None:
+        self._reporter.end_training()
         if self._is_active and self._is_posted:
             self._meet(is_over=True)  # empty steps that follow need the weights of the others
         self.leave()
@@ -186,7 +188,7 @@ class Meetings:
     def _timing(self) -> Timing | None:
         if len(self.timer.seconds) < 2:
             return None
-        return Timing(self.timer.least(), max(self.timer.median(), 1e-9))
+        return Timing(max(self.timer.least(), 1e-9), max(self.timer.median(), 1e-9))
 
     def _rates(self) -> list[float] | None:
         # A script may leave out its scheduler's step where its GradScaler has skipped.

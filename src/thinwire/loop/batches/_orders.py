@@ -165,15 +165,17 @@ def _twin(sampler: Any, dataset: Any, twins: dict[int, Any], depth: int = _DEPTH
 
 
 def _own_copy(value: Any) -> Any:
-    """Copy what a sampler may draw from, or shuffle in place."""
-    if isinstance(value, (*_GENERATORS, np.ndarray)):
+    """Copy what a sampler may draw from, or shuffle in place: generators, and indices."""
+    if isinstance(value, _GENERATORS):
         return copy.deepcopy(value)
-    if isinstance(value, torch.Tensor):
+    if isinstance(value, np.ndarray) and value.ndim == 1 and not isinstance(value, np.memmap):
+        return value.copy()
+    if isinstance(value, torch.Tensor) and value.dim() == 1:
         return value.clone()
-    if isinstance(value, dict):
+    if isinstance(value, dict):  # of the indices by class or by length
         twin = copy.copy(value)
         twin.update({key: _own_copy(part) for key, part in value.items()})
         return twin
-    if isinstance(value, list) and value and not isinstance(value[0], int | float | str | tuple):
+    if isinstance(value, list) and value and isinstance(value[0], list | np.ndarray):
         return [_own_copy(part) for part in value]
     return copy.copy(value) if isinstance(value, list | set) else value

@@ -135,6 +135,10 @@ class Reporter:
             return all(row.sizes == self.sizes for row in rows)
         return all(row.is_full and not row.is_divided for row in rows)
 
+    def end_training(self) -> None:
+        """The script's loop has ended, and so has left the batches that it still holds."""
+        self._feed.check_held()
+
     def report(self, model: nn.Module, timing: Timing | None, rates: list[float] | None) -> Report:
         """This rank's report, between two steps. It waits for an accelerator."""
         feed = self._feed

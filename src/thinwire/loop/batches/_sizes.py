@@ -145,10 +145,7 @@ class ShareRule:
     def follow(self, timings: Sequence[Timing], limits: Limits) -> None:
         """Take in the times that the present sizes have had, and change the sizes if that pays."""
         now = max(timing.usual for timing in timings)
-        on_trial, self._on_trial = self._on_trial, None
-        if on_trial is not None and now > _KEPT * max(timing.usual for timing in on_trial[1]):
-            self.sizes, self._in_vain = on_trial
-            self._waited = 0
+        if self._on_trial is not None and not self._judge(*self._on_trial, timings):
             return
         self._waited += 1
         if self._in_vain is not None and self._waited > self._patience:
@@ -166,6 +163,20 @@ class ShareRule:
         self._on_trial = self.sizes, timings
         self._in_vain = None
         self.sizes = sizes
+
+    def _judge(self, sizes: Sizes, before: Sequence[Timing], timings: Sequence[Timing]) -> bool:
+        """Whether the last change has paid. The best steps tell, since noise only adds time."""
+        self._on_trial = None
+        ratio = max(timing.least for timing in timings) / max(timing.least for timing in before)
+        if ratio <= _KEPT:
+            return True
+        self._waited = 0
+        self._in_vain = timings
+        # Between two unequal divisions that are about as fast, going back would be one more change.
+        if sizes == self.equal or ratio > 1 / _KEPT:
+            self.sizes = sizes
+            self._in_vain = before
+        return False
 
     def _expected(self, sizes: Sizes, timings: Sequence[Timing]) -> float:
         ranks = zip(timings, sizes, self.sizes, strict=True)

@@ -12,6 +12,7 @@ has DDP's samples. This file connects the parts with the script's calls:
 from __future__ import annotations
 
 import contextlib
+import os
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -37,6 +38,7 @@ from thinwire.loop.batches._guards import (
 from thinwire.loop.batches._orders import refuse_collective, samplers_in
 from thinwire.loop.batches._trial import EQUAL_FLAG, Trial
 from thinwire.loop.core._losses import nodes_behind, watch_losses
+from thinwire.loop.data._checks import OWN_DATA
 from thinwire.loop.data._schedule import Schedule, schedule_watchers
 from thinwire.loop.hooks._base import AbstractHook, hook_of, open_hooks
 from thinwire.loop.hooks._buckets import has_other_hook
@@ -85,7 +87,7 @@ class UnequalBatches:
         self.undo.callback(patch("torch.autograd.backward", self._on_backward))
         self.undo.callback(watch_losses(self._on_loss))
         # Before any method's, and so innermost: the ranks have caught up when shapes are compared.
-        names = COLLECTIVES.split()
+        names = [*COLLECTIVES.split(), "send", "batch_isend_irecv"]
         self.undo.callback(patch_everywhere("torch.distributed", names, self._on_collective))
 
     def on_wrap(self, ddp: DistributedDataParallel) -> None:
@@ -113,6 +115,9 @@ class UnequalBatches:
             if self._suspect and not is_elsewhere:
                 reporter.caution = reporter.caution or self._suspect
             reporter.on_forward(is_new_row, is_elsewhere)
+        if balancer is not None and (journal := balancer.hook.journal) is not None:
+            row = self._feed.row
+            journal.batch_factor = 1.0 if row is None else row.factor(balancer.hook.comm.rank)
         self._suspect = ""
         self._has_evaluated = False
         if is_new_row and (row := self._feed.row) is not None and row.is_divided:
@@ -144,6 +149,8 @@ class UnequalBatches:
             balancer.reporter.obstacle = "the script trains several models"
             return None
         balancer.attach(hook)
+        if os.environ.get(OWN_DATA) == "1":
+            balancer.reporter.obstacle = f"{OWN_DATA} says that the hosts have different data"
         if not spans_run(ddp):
             balancer.reporter.obstacle = "only some of the ranks train the model"
         if has_other_hook(ddp) and not self._fixed:
@@ -174,6 +181,10 @@ class UnequalBatches:
             self._feed.stop_guessing()
             self.trial.end()
             self._say_if_asked("no optimizer trains a model in DistributedDataParallel")
+
+    def check_end(self) -> None:
+        """The script has ended without an error, maybe only because a batch had another size."""
+        self._feed.check_held()
 
     def _on_end(self) -> None:
         """With equal batches for good, the script's steps needn't pay for any watching."""

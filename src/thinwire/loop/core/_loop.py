@@ -63,7 +63,7 @@ from thinwire.loop.core._unfreezing import can_unfreeze, refuse_unfreezing, take
 from thinwire.loop.data._checks import FirstBatchCheck, own_samples, watch_samplers
 from thinwire.loop.hooks._wrappers import how_to_begin_again
 from thinwire.loop.record._cost import ForwardCost
-from thinwire.loop.record._journal import Journal, Values
+from thinwire.loop.record._journal import Journal, Values, say
 from thinwire.loop.record._stats import Counts, Stats
 from thinwire.loop.shared._equalize import (
     compare_models,
@@ -343,10 +343,7 @@ class Loop:
 
     def say(self, text: str) -> None:
         """Print a line on each host, and record it. All ranks call."""
-        if self.comm.rank == 0 and not isinstance(self.comm, RemoteComm):
-            tell(text)  # the virtual cluster prints the record's notes itself
-        if self.journal is not None:
-            self.journal.note(text)
+        say(text, self.comm, self.journal)
 
     def _share_data_sizes(self) -> None:
         """Give the method every rank's number of samples, if all ranks know theirs. Blocks."""

@@ -19,6 +19,8 @@ class StepTimer:
 
     Args:
         comms: the rank's endpoints, one for each optimizer.
+        by_work: whether to count a simulated machine's work, and not its time. A simulation's meter
+            lacks the waits for control messages, which would pass for work.
 
     Attributes:
         loading: keeps the waits for a loader apart, for as long as it is started.
@@ -26,8 +28,9 @@ class StepTimer:
         waited: the seconds in which those steps have waited for other ranks.
     """
 
-    def __init__(self, comms: Sequence[Comm]):
+    def __init__(self, comms: Sequence[Comm], by_work: bool = False):
         self._comms = comms
+        self._by_work = by_work
         self.loading = LoadingClock(comms[0].now)
         self.seconds: list[float] = []
         self.waited = 0.0
@@ -92,6 +95,8 @@ class StepTimer:
 
     def _busy(self) -> float:
         """A clock that stands still while this rank waits for other ranks or for a loader."""
+        if self._by_work:
+            return self._comms[0].meter.computed
         return self._comms[0].now() - self._all_waits() - self.loading.total
 
     def _all_waits(self) -> float:

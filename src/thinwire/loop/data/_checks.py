@@ -37,6 +37,9 @@ _ELEMENTS = 4096
 _ITEMS = 16
 _OBJECTS = 2000
 
+OWN_DATA = "THINWIRE_OWN_DATA"
+"""Is 1 where the user says that the hosts' data differ on purpose."""
+
 
 class SameOrder(UserWarning):
     """A `DistributedSampler` is gone through again without `set_epoch`."""

@@ -20,7 +20,7 @@ from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._model_hooks import members
 from thinwire.loop.core._running import at_exit
 from thinwire.loop.hooks._wrappers import ranks_of
-from thinwire.loop.record._journal import Values
+from thinwire.loop.record._journal import Journal, Values, say
 from thinwire.loop.shared._files import end_last_watch
 from thinwire.methods import SSGD, Auto, Method
 from thinwire.methods.harm import Cautions
@@ -56,6 +56,7 @@ class AbstractHook(ABC):
         bare_name: the method's name, if it has no settings and gets those that suit the training.
         goes_by_speed: whether the method that was asked for gives faster ranks more work.
         comm: this rank's endpoint; its `meter` counts what is sent.
+        journal: takes the lines of the record and the progress; None without either.
         before_training: called before each training forward pass of a script's own loop.
         undo: takes what is to be undone when the hook closes.
     """
@@ -71,6 +72,7 @@ class AbstractHook(ABC):
     ):
         self._method, self._ddp, self._options = method, ddp, dict(options or {})
         self.loops: list[Loop] = []
+        self.journal: Journal | None = None
         self.bare_name = ""
         self.goes_by_speed = (
             method.pace != "equal" if isinstance(method, Auto) else method.follows_speed
@@ -138,9 +140,9 @@ class AbstractHook(ABC):
     def log(self, values: Values) -> None:
         """See `thinwire.log`."""
 
-    @abstractmethod
     def say(self, text: str) -> None:
         """Print a line on each host, and record it. All ranks call."""
+        say(text, self.comm, self.journal)
 
     @abstractmethod
     def _state(self, copy: bool) -> Any:

@@ -44,7 +44,7 @@ from thinwire.loop.core._steps import check_scales
 from thinwire.loop.hooks._base import AbstractHook, open_hooks
 from thinwire.loop.hooks._wrappers import group_of, ranks_of
 from thinwire.loop.launch import current_launch
-from thinwire.loop.record._journal import Journal, Training, Values, asked
+from thinwire.loop.record._journal import Training, Values, asked
 from thinwire.loop.record._start import start_journal
 from thinwire.loop.shared._equalize import compare_models, send_missing
 from thinwire.methods import SSGD, GTopK, Method, TopK
@@ -193,7 +193,6 @@ class DDPHook(AbstractHook):
     """Exchanges the buckets of one DDP model; made by `ddp_hook`.
 
     Attributes:
-        journal: under `thinwire run`, and rank 0's on the virtual cluster; otherwise None.
         before_wait: called when the backward pass is queued, before its exchange is waited for.
     """
 
@@ -207,7 +206,6 @@ class DDPHook(AbstractHook):
     ):
         super().__init__(method, nn.Module() if model is None else model, ddp, options)
         self.comm = comm
-        self.journal: Journal | None = None
         self.before_wait: Callable[[], None] = lambda: None
         self._memories = _ErrorMemories()
         self._step = 0
@@ -394,13 +392,6 @@ class DDPHook(AbstractHook):
         """See `AbstractHook`."""
         if self.journal is not None:
             self.journal.log(self._step, values)
-
-    def say(self, text: str) -> None:
-        """See `AbstractHook`."""
-        if self.comm.rank == 0 and not self.comm.simulated:
-            tell(text)  # the virtual cluster prints the record's notes itself
-        if self.journal is not None:
-            self.journal.note(text)
 
     def _state(self, copy: bool) -> Any:
         self._settle_step()

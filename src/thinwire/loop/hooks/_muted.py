@@ -100,6 +100,7 @@ class LoopHook(AbstractHook):
             self.leave(error)
             raise
         self.comm = self.loops[0].comm
+        self.journal = self.loops[0].journal
         for loop in self.loops:
             loop.inside_ddp = True
             refresh_scaled_steps(loop.optimizer)
@@ -149,10 +150,6 @@ class LoopHook(AbstractHook):
         """See `AbstractHook`."""
         for loop in self.loops:
             loop.log(values)
-
-    def say(self, text: str) -> None:
-        """See `AbstractHook`."""
-        self.loops[0].say(text)
 
     # One model for all ranks.
 

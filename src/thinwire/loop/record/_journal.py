@@ -20,6 +20,7 @@ from thinwire.errors import InputError
 from thinwire.loop.core._model_hooks import add_forward_hook, add_forward_pre_hook
 from thinwire.loop.launch import current_launch
 from thinwire.methods import METHODS, Auto, Method
+from thinwire.wire.base import Comm
 from thinwire.wire.meter import Meter
 from thinwire.wire.virtual.remote import RemoteComm
 
@@ -220,6 +221,7 @@ class Journal:
 
     Attributes:
         steps: done.
+        batch_factor: this rank's batch over the ranks' mean, where their batches are unequal.
         is_handed_over: whether another journal records the training, so this one has no summary.
     """
 
@@ -229,6 +231,8 @@ class Journal:
         self._size = size
         self._every = every
         self.steps = 0
+        self.batch_factor = 1.0
+        self._surplus = 0.0  # samples that this rank has had beyond the mean
         self._own_steps = 0
         self.is_handed_over = False
         self._samples = self._counted = 0.0
@@ -259,6 +263,7 @@ class Journal:
     def add_samples(self, samples: int, share: float = 1.0) -> None:
         """A training forward pass begins, of whose work this rank does a share."""
         self._samples += samples * share
+        self._surplus += samples * share * (1 - 1 / self.batch_factor)
         if self._progress is not None:
             self._progress.count(samples * share)
 
@@ -305,7 +310,8 @@ class Journal:
         if "accuracy" in found or held_out is not None:
             accuracy = float(found.pop("accuracy", math.nan))
             loss = float(found.pop("loss", math.nan) if held_out is None else held_out)
-            self._sink.evaluation(self.steps, round(self._samples * self._size), accuracy, loss)
+            samples = round((self._samples - self._surplus) * self._size)
+            self._sink.evaluation(self.steps, samples, accuracy, loss)
         if not found:
             return
         self._logs_loss |= "loss" in found
@@ -352,6 +358,14 @@ class Journal:
         if self._progress is not None:
             self._progress.stop()
         self._write()
+
+
+def say(text: str, comm: Comm, journal: Journal | None) -> None:
+    """Print a line on each host, and record it. All ranks call."""
+    if comm.rank == 0 and not isinstance(comm, RemoteComm):
+        tell(text)  # the virtual cluster prints the record's notes itself
+    if journal is not None:
+        journal.note(text)
 
 
 def num_samples(batch: Any) -> int:

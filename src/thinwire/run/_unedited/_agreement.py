@@ -14,7 +14,13 @@ from torch.utils.data import DistributedSampler, IterableDataset
 
 from thinwire._base.printing import printable
 from thinwire.errors import InputError
-from thinwire.loop.interface import Schedule, ShardedLoader, UnequalDataWarning, warn_of_unequal
+from thinwire.loop.interface import (
+    OWN_DATA,
+    Schedule,
+    ShardedLoader,
+    UnequalDataWarning,
+    warn_of_unequal,
+)
 from thinwire.run._unedited._samples import (
     Row,
     common_rows,
@@ -25,8 +31,6 @@ from thinwire.run._unedited._samples import (
     share_samples,
 )
 from thinwire.tasks.fingerprint import data_fingerprint
-
-OWN_DATA = "THINWIRE_OWN_DATA"
 
 _GLANCE = 16
 _SEARCH = 8192

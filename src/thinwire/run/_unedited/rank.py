@@ -164,6 +164,7 @@ def run_with_method(program: Program, method: str | None, **options: Any) -> int
         except SystemExit as end:
             if end.code:
                 raise
+        watch.check_batches()
         watch.rescue.finish(finish)
         end_splits()
         watch.check_end()
@@ -289,9 +290,14 @@ class _Watch:
             return method_name(trainings[0].method)
         return "DDP" if isinstance(model, nn.parallel.DistributedDataParallel) else "a split model"
 
+    def check_batches(self) -> None:
+        """The script has ended well, so make sure that it hasn't stopped at an unequal batch."""
+        if self._unequal is not None:
+            self._unequal.check_end()
+
     def explain_by_batches(self, error: BaseException) -> None:
-        """The script has failed. In the trial of unequal batches, have the ranks start again, and
-        never return. After it, name the flag for equal ones."""
+        """The script has failed. In the trial of unequal batches, have the ranks start again.
+        After it, name the flag for equal ones. Blocks."""
         if self._unequal is None or not isinstance(error, Exception):
             return
         trial = self._unequal.trial

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import threading
 import time
 import traceback
 from pathlib import Path
@@ -16,8 +15,8 @@ from thinwire._base import log
 from thinwire._base.files import write_whole
 from thinwire._base.log.quoting import traceback_of
 from thinwire._base.observing import one_line
-from thinwire.errors import PeerDiedError, WorkerFailedError
-from thinwire.run._unedited.failure import ERROR_FILE
+from thinwire.errors import PeerDiedError, ThinwireError, WorkerFailedError
+from thinwire.run._unedited.failure import ERROR_FILE, LOST_FILE
 
 TRIAL_FILE = "THINWIRE_TRIAL_FILE"
 """Names a file that exists while unequal batches are on trial. It is empty after a restart."""
@@ -27,6 +26,10 @@ EQUAL_BATCHES = "THINWIRE_EQUAL_BATCHES"
 
 _HEAD_START = 2.0
 """Seconds for which a rank holds back an error that only follows from another rank's."""
+
+
+class _NoRestartError(ThinwireError):
+    """A host is gone, so the run ends as it would after the trial."""
 
 
 class _Record(msgspec.Struct):
@@ -65,11 +68,14 @@ class Restart:
         """See `Restarting`. The connections stay open, so that no other rank fails and prints."""
         self.allow()  # another rank of this host may have ended the trial a moment ago
         write_whole(Path(os.environ[ERROR_FILE]), f"1 {reason}"[:2000].encode(errors="replace"))
-        threading.Event().wait()
-        raise AssertionError("the launcher ends this process")
+        # The launcher kills this process, unless it has lost a host and can't start again.
+        while not os.path.exists(lost := os.environ[LOST_FILE]):
+            time.sleep(0.1)
+        raise _NoRestartError(Path(lost).read_text("utf-8", "replace"))
 
-    def request_after(self, error: Exception) -> NoReturn:
-        """The script has failed in the trial. Only the log gets its traceback."""
+    def request_after(self, error: Exception) -> None:
+        """The script has failed in the trial. Only the log gets its traceback. This returns only if
+        there is no restart."""
         log.note(f"the trial of unequal batches has failed:\n{traceback_of(error)}")
         if isinstance(error, PeerDiedError | WorkerFailedError) or "gloo" in str(error):
             time.sleep(_HEAD_START)
@@ -77,7 +83,9 @@ class Restart:
         package = os.path.dirname(os.path.dirname(os.path.dirname(__file__)))
         libraries = ("site-packages", "dist-packages", package)
         own = [x for x in frames if not any(name in x.filename for name in libraries)] or frames
-        self.request(f"{one_line(error)}, at {os.path.basename(own[-1].filename)}:{own[-1].lineno}")
+        place = f"{os.path.basename(own[-1].filename)}:{own[-1].lineno}"
+        with contextlib.suppress(_NoRestartError):
+            self.request(f"{one_line(error)}, at {place}")
 
 
 def discard_record(file: Path) -> None:

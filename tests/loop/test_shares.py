@@ -1,0 +1,79 @@
+"""The rules of unequal batches that need no ranks: the sizes, and the kind of loss."""
+
+import itertools
+import math
+import random
+
+import pytest
+
+from thinwire.loop.batches._loss_kind import LossKind
+from thinwire.loop.batches._sizes import Limits, ShareRule, Timing, divide
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_sizes_add_up_keep_their_limits_and_cant_be_improved(seed):
+    draw = random.Random(seed)
+    batch = draw.choice([1, 2, 3, 6, 8, 16, 24, 100, 256])
+    speeds = [2 ** draw.uniform(0, 4) for _ in range(draw.randint(2, 8))]
+    most = [draw.choice([batch, 1.3 * batch, math.inf]) for _ in speeds]
+    limits = Limits(batch=batch, least=draw.choice([1, 8]), most=most)
+    sizes = divide(batch, speeds, limits.unit, limits.least, most)
+    assert sum(sizes) == batch * len(speeds)
+    assert all(min(limits.least, batch) <= x <= cap for x, cap in zip(sizes, most, strict=True))
+    assert batch % 2 or not any(size % 2 for size in sizes)
+    times = [size / speed for size, speed in zip(sizes, speeds, strict=True)]
+    if sizes[times.index(max(times))] - limits.unit >= limits.least:
+        for size, speed, cap in zip(sizes, speeds, most, strict=True):
+            assert size + limits.unit > cap or (size + limits.unit) / speed >= max(times)
+
+
+def test_noise_seldom_changes_the_shares():
+    draw, rule, history = random.Random(0), ShareRule(32, 2, 0.0), []
+    for _ in range(300):
+        timings = []
+        for size, seconds in zip(rule.sizes, (1.0, 3.0), strict=True):
+            steps = sorted(seconds * (3 + size) * draw.uniform(1, 1.15) for _ in range(4))
+            timings.append(Timing(steps[0], (steps[1] + steps[2]) / 2))
+        rule.follow(timings, Limits(batch=32, least=1, most=[math.inf] * 2))
+        history.append(rule.sizes)
+    assert set(history[3:]) <= {(48, 16), (50, 14)}
+    assert sum(a != b for a, b in itertools.pairwise(history)) <= 5
+
+
+def test_a_change_that_noise_has_hidden_is_tried_again():
+    rule, limits = ShareRule(32, 2, 0.0), Limits(batch=32, least=1, most=[math.inf] * 2)
+    for meeting in range(24):
+        stall = 3 if meeting == 1 else 1
+        times = [stall * rule.sizes[0], 3 * rule.sizes[1]]
+        rule.follow([Timing(seconds, seconds) for seconds in times], limits)
+        assert meeting != 2 or rule.sizes == rule.equal
+    assert rule.sizes == (48, 16)
+
+
+SAMPLES = {
+    "alike": lambda draw, step: draw.gauss(2, 0.5),
+    "falling": lambda draw, step: draw.expovariate(1) * (0.05 + 0.8**step),
+    "few are wrong": lambda draw, step: 5.0 if draw.random() < 0.03 else 0.001,
+    "of either sign": lambda draw, step: draw.gauss(0, 1),
+}
+
+
+@pytest.mark.parametrize("sizes", [(48, 16), (20, 12), (7, 1)])
+@pytest.mark.parametrize("name", SAMPLES)
+@pytest.mark.parametrize("kind", ["mean", "sum"])
+def test_the_kind_of_a_loss_is_found_and_seldom_mistaken(kind, name, sizes):
+    verdicts = []
+    for seed in range(4):
+        draw, loss = random.Random(seed), LossKind()
+        for step in range(150):
+            divisors = sizes if kind == "mean" else (1, 1)
+            sums = [abs(sum(SAMPLES[name](draw, step) for _ in range(n))) for n in sizes]
+            loss.add(sizes, [sums[0] / divisors[0], sums[1] / divisors[1]])
+            verdicts.append(loss.kind)
+    # Weights for a mean would be wrong for a sum, while equal ones are unbiased for both.
+    if kind == "sum":
+        assert "mean" not in verdicts
+    else:
+        assert verdicts.count("sum") <= 0.05 * len(verdicts)
+    if name in ("alike", "falling"):
+        assert verdicts[149::150] == [kind] * 4
