@@ -1,15 +1,6 @@
 """Cuts a loader's global batches by the ranks' shares, and follows which batch a script trains on.
 
-A *row* is the batches that all ranks get at one place of a pass under DDP. It is one global batch.
-
-    drawn ──────────────► delivered ──────────────► trained
-    a worker gets its     the loader returns        a forward and a backward
-    indices, and the      the batch                 pass have used it
-    row is cut
-
-Workers draw ahead, and Accelerate, Trainers and prefetchers take batches before they train on them.
-So each stage has a count of its own. A *position* counts the rows of all training passes, and names
-the same row on every rank.
+`_passes.py` explains rows, their positions, and the stages through which they go.
 """
 
 from __future__ import annotations
@@ -25,8 +16,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from thinwire._base.patching import patch
 from thinwire._base.torch_internals import NEXT_BATCH, NEXT_INDICES, loader_parts, tree_leaves
-from thinwire.loop.batches._orders import Order, OrderError, plain_indices, samplers_in
-from thinwire.loop.batches._sizes import Sizes, in_proportion
+from thinwire.loop.batches._orders import plain_indices, samplers_in
+from thinwire.loop.batches._passes import Pass, Row
+from thinwire.loop.batches._sizes import in_proportion
 
 _SKIPS = "the script skips a batch of another size, or gives it the usual one"
 
@@ -44,26 +36,6 @@ class _Layout(NamedTuple):
     factor: Fraction
 
 
-class Row(NamedTuple):
-    """A global batch as it was cut.
-
-    Attributes:
-        position: see the top of the file.
-        sizes: each rank's samples.
-        is_divided: whether those differ from DDP's.
-        is_full: whether it isn't the short last one of its pass.
-    """
-
-    position: int
-    sizes: Sizes
-    is_divided: bool
-    is_full: bool
-
-    def factor(self, rank: int) -> float:
-        """A rank's samples over those that it has under DDP."""
-        return self.sizes[rank] * len(self.sizes) / sum(self.sizes)
-
-
 class Shares(NamedTuple):
     """The proportions in which one loader's rows are cut, from a position on.
 
@@ -78,65 +50,6 @@ class Shares(NamedTuple):
     batches: Callable[[], Any]
     parts: tuple[float, ...]
     least: int
-
-
-class Pass:
-    """One iteration over a loader.
-
-    Attributes:
-        batches: the loader's batch sampler, by which the loader is known.
-        dataset: the loader's data set.
-        offset: the position of the first row.
-        order: all ranks' batches; None if there is an obstacle.
-        obstacle: why the rows can't be cut; "" if they can.
-        batch: the size of this rank's first batch under DDP.
-        rows: those that have been drawn.
-        delivered: the number of batches that the loader has returned.
-        current: the index of the row that the script trains on; -1 before the first.
-        trained: the number of rows up to the last that had a backward pass.
-        is_exhausted: whether the loader has said that there is no further batch.
-        evaluates: whether the model has got one of its batches without training on it.
-        guessed: whether it is taken for the training's before a step has shown that.
-    """
-
-    def __init__(self, iterator: Any, offset: int, rank: int, size: int):
-        self.indices, self.batches, self.dataset, obstacle = loader_parts(iterator)
-        self.offset = offset
-        self.order: Order | None = None
-        self.obstacle = obstacle
-        self.batch = 0
-        self.rows: list[Row] = []
-        self.delivered = 0
-        self.current = -1
-        self.trained = 0
-        self.is_exhausted = False
-        self.evaluates = False
-        self.guessed = False
-        if not torch.is_grad_enabled():
-            self.obstacle = "the pass began without gradients"
-        if not self.obstacle:
-            try:
-                self.order = Order(self.batches, self.dataset, rank, size)
-            except OrderError as error:
-                self.obstacle = str(error)
-
-    @property
-    def end(self) -> int:
-        """The position at which the next pass begins."""
-        return self.offset + (self.delivered if self.is_exhausted else self.current + 1)
-
-    def all_rows(self) -> Sequence[tuple[list[Any], ...]]:
-        """See `Order.rows`. There are none if that shows an obstacle."""
-        try:
-            return () if self.order is None else self.order.rows
-        except OrderError as error:
-            self.give_up(str(error))
-            return ()
-
-    def give_up(self, obstacle: str) -> None:
-        """Leave the further rows as they are under DDP."""
-        self.order = None
-        self.obstacle = obstacle
 
 
 class Feed:

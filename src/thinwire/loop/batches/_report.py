@@ -9,7 +9,8 @@ import msgspec
 import torch
 from torch import nn
 
-from thinwire.loop.batches._feed import Feed, Row, has_batch_norm
+from thinwire.loop.batches._feed import Feed, has_batch_norm
+from thinwire.loop.batches._passes import Row
 from thinwire.loop.batches._room import Room, room_on
 from thinwire.loop.batches._sizes import Sizes, Timing
 from thinwire.tasks.fingerprint import data_fingerprint

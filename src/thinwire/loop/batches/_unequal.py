@@ -3,10 +3,10 @@
 Every rank runs DDP's loop, with the same steps, schedule, counters and collectives, and each step
 has DDP's samples. This file connects the parts with the script's calls:
 
-    _feed.py, _orders.py            cut each global batch, and follow it to its backward pass
-    _report.py, _meetings.py        tell the other ranks what this one has seen
-    _balancer.py                    decides, by _sizes.py, _room.py and _loss_kind.py
-    _guards.py, _trial.py           notice what assumes equal batches, and act on it
+    _feed.py, _passes.py, _orders.py  cut each global batch, and follow it to its backward pass
+    _report.py, _meetings.py          tell the other ranks what this one has seen
+    _balancer.py                      decides, by _sizes.py, _room.py and _loss_kind.py
+    _guards.py, _trial.py             notice what assumes equal batches, and act on it
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from thinwire._base.patches import COLLECTIVES
 from thinwire._base.patching import patch, patch_everywhere
 from thinwire._base.torch_internals import inside_join, tree_leaves, tree_map_only
 from thinwire.loop.batches._balancer import Balancer, Mode
-from thinwire.loop.batches._feed import Feed, Row, tensors_in
+from thinwire.loop.batches._feed import Feed, tensors_in
 from thinwire.loop.batches._guards import (
     SamplerLength,
     assumes_equal_sizes,
@@ -36,6 +36,7 @@ from thinwire.loop.batches._guards import (
     watch_reshaping,
 )
 from thinwire.loop.batches._orders import refuse_collective, samplers_in
+from thinwire.loop.batches._passes import Row
 from thinwire.loop.batches._trial import EQUAL_FLAG, Trial
 from thinwire.loop.core._losses import nodes_behind, watch_losses
 from thinwire.loop.data._checks import OWN_DATA
