@@ -306,6 +306,50 @@ def test_other_methods_and_launchers_keep_equal_batches_and_name_the_flag(method
     assert "--parts auto, faster ranks get larger batches, and compute a step up to 2.0" in run.told
 
 
+@pytest.mark.parametrize(
+    ("parts", "second", "first_sizes", "last_sizes"),
+    [
+        (None, "another fold", (16, 16), (24, 8)),
+        (None, "another fold, after the hook has closed", (16, 16), (24, 8)),
+        (None, "another kind", (16, 16), (16, 16)),
+        (None, "wrapped at the start", (24, 8), (16, 16)),
+        ((3.0, 1.0), "another fold", (24, 8), (24, 8)),
+    ],
+)
+def test_a_second_training_doesnt_inherit_measured_shares(parts, second, first_sizes, last_sizes):
+    """`thinwire run` leaves the first model's hook open."""
+
+    class Probe(Net):
+        pass
+
+    def wrap_second():
+        return nn.parallel.DistributedDataParallel((Probe if "kind" in second else Net)(run))
+
+    def train_model(model):
+        optimizer = torch.optim.SGD(model.parameters(), 0.05)
+        hooks.enter_context(tw.ddp_hook(model, method="auto", deadline=60))
+        sizes = []
+        for _, x, y in itertools.chain(loader, loader):
+            optimizer.zero_grad()
+            mean_loss(model(x), y).backward()
+            optimizer.step()
+            sizes.append(len(x))
+        return list(zip(*gathered(sizes), strict=True))
+
+    loader = loader_of(Rows(640))
+    with unequal(parts) as run, contextlib.ExitStack() as hooks:
+        early = wrap_second() if "start" in second else None
+        assert train_model(wrapped(run)[0])[-1] == (24, 8)
+        if "closed" in second:
+            hooks.close()
+        sizes = train_model(early or wrap_second())
+        weight = run.batches._balancer.gradient_weight()
+    assert sizes[0] == first_sizes
+    assert sizes[-1] == last_sizes
+    assert weight == last_sizes[dist.get_rank()] / 16
+    assert ("equal again, because the script" in run.told) == (parts is None)
+
+
 def test_a_loader_that_is_made_anew_for_each_epoch_gets_shares_again():
     class Epochs:
         sampler = None

@@ -57,7 +57,8 @@ class Restarting(Protocol):
         ...
 
     def request(self, reason: str) -> NoReturn:
-        """Ask for the restart, and wait until the launcher ends this process."""
+        """Ask for the restart, and wait until the launcher ends this process. It raises an error
+        if a host is lost meanwhile."""
         ...
 
 

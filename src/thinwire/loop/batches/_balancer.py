@@ -136,6 +136,17 @@ class Balancer:
             self._trial.end()
             self._on_end()
 
+    def end_shares(self, reason: str) -> None:
+        """Make measured batches equal without a meeting, since the model may take no further step.
+        All ranks call at the same place of the script."""
+        if self._fixed or not self._sizes or self._feed.current is None:
+            return
+        self.reporter.sizes = ()
+        self._feed.set_shares(self._feed.current.end, (), 1)
+        self.hook.say(f"the ranks' batches are equal again, because {reason}")
+        self._tell_loops(None)
+        self.leave()
+
     def gradient_weight(self) -> float:
         """The factor on the loss of the present batch. With equal weights the mean of the ranks'
         gradients is DDP's if the loss is a sum, and is unbiased if it is a mean."""

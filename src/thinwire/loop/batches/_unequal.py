@@ -50,6 +50,8 @@ from thinwire.loop.public import rank, size
 _OUTPUT = "an output of the model that thinwire trains"
 """Marks a node of autograd's graph."""
 
+_SEVERAL_MODELS = "the script trains several models"
+
 
 class UnequalBatches:
     """Watches a process from before the script's first line. Its owner tells it of each DDP model,
@@ -72,6 +74,7 @@ class UnequalBatches:
         self._is_on = True
         self._feed = Feed(rank(), size(), self._fixed, self._on_fixed, self.trial.fail)
         self._balancer: Balancer | None = None
+        self._has_successor = False  # whether a model was wrapped after the balancer's had begun
         self._tried_kind: type | None = None
         self._suspect = ""
         self._has_evaluated = False
@@ -81,6 +84,7 @@ class UnequalBatches:
         self._length_read: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
         self._watched_batches: Any = None
         self._has_warned = False
+        self._has_refused = False
         self._feed.watch(self.undo)
         schedule_watchers.append(self._on_schedule)
         self.undo.callback(schedule_watchers.remove, self._on_schedule)
@@ -94,6 +98,10 @@ class UnequalBatches:
     def on_wrap(self, ddp: DistributedDataParallel) -> None:
         """A model has been wrapped."""
         self._feed.models.add(ddp)
+        balancer = self._balancer
+        if balancer is not None and balancer.hook.model is not ddp.module:
+            self._has_successor = True
+            balancer.end_shares("the script wraps another model")
 
     def _on_schedule(self, schedule: Schedule) -> None:
         self._feed.named = getattr(schedule.loader, "batch_sampler", None)
@@ -138,16 +146,20 @@ class UnequalBatches:
         balancer = self._balancer
         if hook is None or not hasattr(hook, "comm") or hook.comm.size == 1:
             return None
-        if balancer is None or (balancer.hook.closed and balancer.hook.model is not hook.model):
+        is_other = balancer is not None and balancer.hook.model is not hook.model
+        if balancer is None or (is_other and (balancer.hook.closed or self._has_successor)):
             if balancer is not None:
-                self.trial.end()
-            if (mode := self._mode_for(hook)) is None:
+                balancer.end_shares(_SEVERAL_MODELS)
+                balancer.leave()
+            if not self._is_on or (mode := self._mode_for(hook)) is None:
                 return None
             balancer = Balancer(self._feed, self.trial, mode, self._fixed, self._on_end)
             self._balancer = balancer
+            self._has_successor = False
             self._tried_kind = type(hook.model)
-        elif not balancer.hook.closed and balancer.hook is not hook:
-            balancer.reporter.obstacle = "the script trains several models"
+        elif is_other:
+            balancer.reporter.obstacle = _SEVERAL_MODELS
+            balancer.end_shares(_SEVERAL_MODELS)
             return None
         balancer.attach(hook)
         if os.environ.get(OWN_DATA) == "1":
@@ -159,6 +171,7 @@ class UnequalBatches:
             self._say_if_asked("the script's own communication hook hides the ranks' speeds")
         if inside_join(ddp):
             balancer.leave()  # a rank without batches would come to no meeting
+            self._feed.stop_guessing()
             self._say_if_asked("the script trains inside DDP's join()")
         return balancer
 
@@ -172,9 +185,9 @@ class UnequalBatches:
         return Mode.IF_UNEVEN if by_default else Mode.ADVICE
 
     def _say_if_asked(self, obstacle: str) -> None:
-        if self._parts is not None and not (self._has_warned or rank()):
+        if self._parts is not None and not (self._has_refused or rank()):
             tell(f"--parts can't follow this training, because {obstacle}")
-        self._has_warned = True
+        self._has_refused = True
 
     def on_start(self) -> None:
         """A method has begun to train some model."""
