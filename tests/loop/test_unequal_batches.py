@@ -461,6 +461,16 @@ def test_ashl_prefers_batches_on_demand_and_auto_unequal_ones(method, size):
     assert ("assigns the loader's batches by speed" in run.told) == (method == "ashl")
 
 
+@pytest.mark.parametrize(("slow", "advice"), [(0.01, ""), (0.1, "try that of rank 0 alone")])
+def test_auto_doesnt_take_a_small_batch_for_a_fast_machine(slow, advice):
+    """Rank 1's steps are the shorter ones if it is as fast as rank 0."""
+    with unequal((3.0, 1.0), seconds=(0.01, slow)) as run:
+        train(run, epochs=1)
+    (line,) = [line for line in run.told.splitlines() if "auto chose" in line]
+    assert ("One machine" in line) == bool(advice)
+    assert advice in line
+
+
 def test_a_rank_whose_loop_ends_first_leaves_one_model():
     for stop in (6, 7, 13):  # around the meetings
         with unequal("auto") as run:

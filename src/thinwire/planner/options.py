@@ -52,7 +52,7 @@ class Situation:
     """What the advice depends on. Times are seconds.
 
     Args:
-        step_times: forward, backward and optimizer on equal batches, by machine.
+        step_times: forward, backward and optimizer, by machine.
         num_params: trained parameters.
         exchange: one all-reduce of them, with its latency.
         latency: an all-reduce of a few bytes.
@@ -74,6 +74,7 @@ class Situation:
         shown_inside: how often in a step it does so at steps that have no period.
         shown_after_rounds: how often in a step it does so after rounds, whatever their length.
         gathered_every: steps between checkpoints for which rank 0 fetches every rank's state.
+        batch_factors: each machine's batch in `step_times` over an equal one, if they differ.
     """
 
     step_times: tuple[float, ...]
@@ -98,6 +99,7 @@ class Situation:
     shown_inside: float = 0.0
     shown_after_rounds: float = 0.0
     gathered_every: tuple[int, ...] = ()
+    batch_factors: tuple[float, ...] = ()
 
     @property
     def ranks_of_hosts(self) -> tuple[int, ...]:

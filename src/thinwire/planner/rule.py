@@ -8,7 +8,7 @@ lossy or more intricate method must beat a simpler one by a margin.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from thinwire.errors import InputError
 from thinwire.planner.losses import COMMAND, LONGEST_ROUND, WORST_MISS, WORST_RUN, share_alone
@@ -140,8 +140,12 @@ class Advice:
 
     def _fewer(self, fastest: str) -> str:
         """A sentence if one machine, or one host with its ranks, is about as fast by the clock."""
-        at, best = self.situation, self.best
-        rank, alone = at.step_times.index(min(at.step_times)), self.alone
+        at, best, alone = self.situation, self.best, self.alone
+        if at.batch_factors:  # a short step may only be that of a small batch
+            pairs = zip(at.step_times, at.batch_factors, strict=True)
+            at = replace(at, step_times=tuple(seconds / factor for seconds, factor in pairs))
+            alone = replace(alone, compute=min(at.step_times))
+        rank = at.step_times.index(min(at.step_times))
         if at.hosts and max(at.ranks_of_hosts) > 1:
             ways = {at.hosts.index(host): _one_host(at, host) for host in at.hosts}
             rank, alone = min(ways.items(), key=lambda pair: pair[1].step_time / pair[1].machines)

@@ -59,6 +59,7 @@ class Chooser:
         self.gathered_every: Sequence[int] = ()
         self.by_rounds = False
         self._batch_factor: float | None = None
+        self._timed_factor = 1.0  # that of the first steps, which fixed shares have too
         self._gather = self._first.control.gather("auto")
         self._local_steps = self._surveyed = self._in_step = False
         self._stepped: set[Loop] = set()
@@ -119,6 +120,8 @@ class Chooser:
         if factor is None and self._batch_factor is not None and self._following is not None:
             self._following.postponed = "the batches are equal again"  # so steps may go by speed
         self._batch_factor = factor
+        if self.pending and not self._timer.seconds:
+            self._timed_factor = factor or 1.0
 
     def on_forward(self) -> None:
         """See `Choosing`. Evaluating, logging and saving between two steps aren't timed."""
@@ -173,7 +176,8 @@ class Chooser:
         self._stop_loading()
         with self._first.aside():
             # The median of the last five ignores up to four slow steps of warm-up.
-            if survey := self._survey(self._timer.median(5) * (self._batch_factor or 1.0)):
+            growth = (self._batch_factor or 1.0) / self._timed_factor
+            if survey := self._survey(self._timer.median(5) * growth):
                 self._choose(*survey)
 
     def leave(self) -> None:
@@ -396,11 +400,12 @@ class Chooser:
         links = self._links if self._links and self._links[0] == nbytes else None
         read = 0.0 if links else _time_byte(self._comm, 4 * numel)
         own = [seconds, read, room, self._length(), self.pacing_hint, peak, kind.size]
-        reports = self._gather.share([*own, list(self.shown_every), list(self.gathered_every)])
+        own += [list(self.shown_every), list(self.gathered_every), self._batch_factor]
+        reports = self._gather.share(own)
         if len(reports) < self._comm.size:
             self._give_up()
             return None
-        times, reads, spare, lengths, hints, peaks, sizes, shown, gathered = zip(
+        times, reads, spare, lengths, hints, peaks, sizes, shown, gathered, factors = zip(
             *reports, strict=True
         )
         comm = self._comm
@@ -434,6 +439,7 @@ class Chooser:
             shown_inside=0.0 if self.by_rounds else rate,
             shown_after_rounds=rate if self.by_rounds else 0.0,
             gathered_every=tuple(gathered[0]),
+            batch_factors=factors if all(factors) else (),
             **self._kind.fields(length or None),
         )
         return situation, min(spare) / numel

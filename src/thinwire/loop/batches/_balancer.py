@@ -125,8 +125,8 @@ class Balancer:
         self.meetings = Meetings(hook, self.reporter, self._meet, self.leave)
         # Fixed shares hold already, so the ranks compare their data at once.
         self.meetings.plan(1 if self._fixed else _FIRST_REPORT, timed=_FIRST_REPORT - 2)
-        if self._fixed or self._sizes:
-            self._tell_loops(1.0)
+        if parts := self._fixed or self._sizes:
+            self._tell_loops(parts[hook.comm.rank] * len(parts) / sum(parts))
 
     def leave(self) -> None:
         """Hold no further meeting. The shares stay as they are."""
