@@ -138,8 +138,9 @@ class UnequalBatches:
         if self._is_on and torch.is_grad_enabled() and not inside_backward():
             self._balancer_for(ddp)
             for tensor in tensors_in([output]) if self._is_divided else ():
-                if tensor.grad_fn is not None:
-                    tensor.grad_fn.metadata[_OUTPUT] = True
+                node: Any = tensor.grad_fn  # torch's annotation makes `metadata` a method
+                if node is not None:
+                    node.metadata[_OUTPUT] = True
 
     def _balancer_for(self, ddp: DistributedDataParallel) -> Balancer | None:
         hook = hook_of(ddp.module)
