@@ -27,7 +27,7 @@ def test_the_gain_is_over_the_fastest_host_whichever_rank_it_has():
     hosts = [Host("a", [rank(50, 2, 100, sent=10**6)]), Host("b", [rank(100, 1, 100, sent=10**6)])]
     assert closing_line(hosts) == (
         "2 hosts trained on 15 samples a second for 100 s: 1.50× the throughput of b alone. "
-        "2 MB were sent."
+        "The ranks' shares of the samples were 33 % and 67 %. 2 MB were sent."
     )
 
 
