@@ -57,6 +57,7 @@ class Setup:
         work: A temporary folder for the programs' files and data.
         logs: The folder that gets each host's output, and thinwire's lines.
         epoch_steps: The optimizer steps of an epoch, without a last short batch.
+        sleep: See `SLEEP`.
     """
 
     clones: Path
@@ -64,6 +65,7 @@ class Setup:
     work: Path
     logs: Path
     epoch_steps: int
+    sleep: float = SLEEP
 
 
 def clone_of(clones: Path, name: str) -> Path:
@@ -120,7 +122,7 @@ def _environment(setup: Setup, name: str, folder: Path) -> dict[str, str]:
         "program": name,
         "batch": program.batch,
         "num_samples": program.num_samples(setup.epoch_steps),
-        "sleep": SLEEP / program.accumulation,
+        "sleep": setup.sleep / program.accumulation,
         "events": str(folder),
     }
     path = os.pathsep.join(map(str, (SHIM, setup.source, setup.clones / "site")))

@@ -105,7 +105,7 @@ def table(programs: Mapping[str, Rounds]) -> str:
     return f"{markdown(rows)}\n\n{' '.join(notes)}"
 
 
-def filled(page: str, text: str) -> str:
-    """The page with this text between its markers."""
-    block = f"<!-- table: programs -->\n\n{text}\n\n<!-- end -->"
-    return re.sub(r"<!-- table: programs -->.*?<!-- end -->", lambda _: block, page, flags=re.S)
+def filled(page: str, name: str, text: str) -> str:
+    """The page with this text between a table's markers."""
+    block = f"<!-- table: {name} -->\n\n{text}\n\n<!-- end -->"
+    return re.sub(f"<!-- table: {name} -->.*?<!-- end -->", lambda _: block, page, flags=re.S)

@@ -46,8 +46,11 @@ EPOCH_STEPS = 50
 QUICK_EPOCH_STEPS = 4
 """DeiT's sampler needs 256 samples."""
 
+TABLES = {"programs": (SLEEP, list(PROGRAMS)), "long steps": (0.18, ["timm", "mae"])}
+"""The page's tables, with their sleep and their programs."""
 
-def settings_of(name: str, epoch_steps: int = EPOCH_STEPS) -> Row:
+
+def settings_of(name: str, epoch_steps: int = EPOCH_STEPS, sleep: float = SLEEP) -> Row:
     """What a program's rounds are stored under. After a change to any of it they count no more."""
     program = PROGRAMS[name]
     return {
@@ -57,14 +60,15 @@ def settings_of(name: str, epoch_steps: int = EPOCH_STEPS) -> Row:
         "batch": program.batch,
         "accumulation": program.accumulation,
         "steps": EPOCHS * epoch_steps,
-        "sleep": SLEEP,
+        "sleep": sleep,
     }
 
 
-def stored_table(file: Path = RESULTS / STORED) -> str:
+def stored_table(title: str) -> str:
     """Each program's rounds with the latest code that it was timed with."""
-    store = StoredRows(file)
-    return table({name: store.of_latest_code(settings_of(name)) for name in PROGRAMS})
+    store = StoredRows(RESULTS / STORED)
+    sleep, names = TABLES[title]
+    return table({name: store.of_latest_code(settings_of(name, sleep=sleep)) for name in names})
 
 
 def _machine() -> str:
@@ -91,7 +95,7 @@ def _run_missing(setup: Setup, store: StoredRows, names: list[str], repeats: int
     all_complete = True
     for repeat in range(1, repeats + 1):
         for name in names:
-            settings = settings_of(name, setup.epoch_steps)
+            settings = settings_of(name, setup.epoch_steps, setup.sleep)
             rounds = [x for x in store.of_latest_code(settings) if x["code"] == code]
             if sum(map(is_complete, rounds)) < repeat:
                 result = _round(setup, name, len(rounds) + 1)
@@ -124,18 +128,22 @@ def run(options: argparse.Namespace) -> int:
             work=Path(work).resolve(),
             logs=options.logs.resolve(),
             epoch_steps=QUICK_EPOCH_STEPS if options.quick else EPOCH_STEPS,
+            sleep=options.sleep,
         )
         store = StoredRows(setup.work / STORED if options.quick else options.out)
         all_complete = _run_missing(setup, store, options.programs, options.repeats)
-        settings = {name: settings_of(name, setup.epoch_steps) for name in options.programs}
+        settings = {
+            name: settings_of(name, setup.epoch_steps, setup.sleep) for name in options.programs
+        }
         print(table({name: store.of_latest_code(settings[name]) for name in settings}))
     return int(not all_complete)
 
 
 def write_table(_: argparse.Namespace) -> int:
-    text = stored_table()
-    PAGE.write_text(filled(PAGE.read_text("utf-8"), text), "utf-8")
-    print(text)
+    for title in TABLES:
+        text = stored_table(title)
+        PAGE.write_text(filled(PAGE.read_text("utf-8"), title, text), "utf-8")
+        print(text)
     return 0
 
 
@@ -152,6 +160,7 @@ def main() -> int:
     add("--logs", type=Path, required=True, help="gets each host's output, and thinwire's lines")
     add("--programs", nargs="+", choices=PROGRAMS, default=list(PROGRAMS))
     add("--repeats", type=int, default=1, help="the rounds of each program, stored ones included")
+    add("--sleep", type=float, default=SLEEP, help="the fast rank's seconds for an equal batch")
     add("--out", type=Path, default=RESULTS / STORED, help="the file of the stored rounds")
     add("--quick", action="store_true", help="only try a few steps, and store nothing")
     options = parser.parse_args()

@@ -96,6 +96,7 @@ def test_a_run_makes_only_the_rounds_that_its_code_lacks(tmp_path, monkeypatch):
 
 def test_the_page_has_the_stored_rounds_and_the_programs_commits():
     page = benchmark.PAGE.read_text("utf-8")
-    assert f"-->\n\n{benchmark.stored_table()}\n\n<!--" in page
+    for title in benchmark.TABLES:
+        assert f"{title} -->\n\n{benchmark.stored_table(title)}\n\n<!--" in page
     for repository, commit in benchmark.COMMITS.items():
         assert f"| {repository} | {commit} |" in page
