@@ -192,3 +192,11 @@ def test_a_scripts_ranks_get_the_parts_also_after_a_resume(thinwire, monkeypatch
     assert imposed == expected
     thinwire("compare", "--resume", "out")
     assert imposed == 2 * expected
+
+
+@pytest.mark.parametrize(("slowdown", "advice"), [("1.0", ""), ("10.0", "that of rank 0 alone")])
+def test_auto_doesnt_take_a_small_batch_for_a_fast_machine(slowdown, advice):
+    """Rank 1's steps are the shorter ones if it is as fast as rank 0."""
+    job = jobs_of("auto", PAIR.replace("3.0", slowdown), parts="3:1")["auto"]
+    assert ("One machine" in job.advice.announcement) == bool(advice)
+    assert advice in job.advice.announcement

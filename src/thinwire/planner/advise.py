@@ -84,12 +84,15 @@ def advice_for(
     by_speed: bool = True,
     fine_tune: bool = False,
     rate: float = 0.0,
+    batch_factors: tuple[float, ...] = (),
 ) -> Advice:
     """The rule's advice, without methods whose own state would overflow a node's memory."""
     nodes = cluster.nodes
     room = len(able_nodes(workload, nodes, "ssgd"))
     situation = situation_of(workload, cluster, optimizer, steps)
-    situation = replace(situation, by_speed=by_speed, fine_tune=fine_tune, rate=rate)
+    situation = replace(
+        situation, by_speed=by_speed, fine_tune=fine_tune, rate=rate, batch_factors=batch_factors
+    )
     fits = functools.cache(lambda method: len(able_nodes(workload, nodes, method)) >= room)
     return advise(
         situation, lambda each: allowed(each) and fits(state_of(each.method, each.settings))

@@ -209,8 +209,10 @@ def resolve_auto(job: Job, task: Task) -> Job:
 
     workload = workload_of_task(task, task.name, job.train.batch)
     plan, size = job.plan(task.num_train), size_of_task(task)
+    factors: tuple[float, ...] = ()
     # Under "by_speed" the advice goes by the times of equal batches, so that released runs repeat.
     if job.train.proportions:
+        factors = tuple(share / job.train.batch for share in plan.shares)
         times = zip(compute_times(workload, job.cluster), plan.shares, strict=True)
         step_times = tuple(seconds * share / job.train.batch for seconds, share in times)
         workload = replace(workload, step_times=step_times)
@@ -224,6 +226,7 @@ def resolve_auto(job: Job, task: Task) -> Job:
         by_speed=job.train.split == "equal" and job.method.pace != "equal",
         fine_tune=moves_little(name, lr, steps, size),
         rate=relative_rate(name, lr, size),
+        batch_factors=factors,
     )
     method = build_method(advice.best.method, advice.best.settings)
     return replace(job, method=method, advice=advice)
