@@ -52,7 +52,7 @@ def test_the_length_comes_from_the_scheduler_and_the_loader(make, each_step, len
                     optimizer.zero_grad()
                     if each_step:
                         scheduler.step()
-        assert running[0].length.steps() == length
+        assert running[0].length.scheduled() == length
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,13 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from thinwire._base.patching import patch
-from thinwire._base.torch_internals import NEXT_BATCH, NEXT_INDICES, loader_parts, tree_leaves
+from thinwire._base.torch_internals import (
+    NEXT_BATCH,
+    NEXT_INDICES,
+    BatchNorm,
+    loader_parts,
+    tree_leaves,
+)
 from thinwire.loop.batches._orders import plain_indices, samplers_in
 from thinwire.loop.batches._passes import Pass, Row
 from thinwire.loop.batches._sizes import in_proportion
@@ -386,8 +392,8 @@ def tensors_in(inputs: Sequence[Any]) -> list[torch.Tensor]:
 
 def has_batch_norm(model: torch.nn.Module) -> bool:
     """Whether a model normalizes by the statistics of one rank's batch."""
-    kinds = (torch.nn.BatchNorm1d, torch.nn.BatchNorm2d, torch.nn.BatchNorm3d)
-    return any(isinstance(module, kinds) and module.training for module in model.modules())
+    norms = (x for x in model.modules() if isinstance(x, BatchNorm) and x.training)
+    return any(not isinstance(norm, torch.nn.SyncBatchNorm) for norm in norms)
 
 
 def _reference(batches: Any) -> Callable[[], Any]:

@@ -24,7 +24,7 @@ class TrainingLength:
     """What a trainer has told, or else what the schedulers and the loader show.
 
     It has two states. Before the first step, a scheduler may count steps or epochs, so only `least`
-    has an answer. From the fourth step on, `steps` has one.
+    has an answer. From the fourth step on, `scheduled` has one.
 
     Args:
         optimizer: the script's optimizer.
@@ -80,10 +80,6 @@ class TrainingLength:
         if length and alive("accelerate.scheduler", "AcceleratedScheduler", self._optimizer):
             return length // self._num_ranks  # Accelerate steps it once for each rank
         return length
-
-    def steps(self) -> int:
-        """The length; 0 if it is unknown."""
-        return self.told or self.scheduled()
 
     def scheduled(self, by_epochs: bool = True) -> int:
         """The length as the schedulers know it; 0 if they don't, and before the fourth step.

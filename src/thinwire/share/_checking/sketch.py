@@ -19,8 +19,8 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 
+from thinwire._base.devices import spare_memory
 from thinwire.share._errors import UndividableError
-from thinwire.share._script.devices import spare_memory
 from thinwire.share._script.full_gpu import on_device_or_cpu
 from thinwire.share._script.marks import Path, name_of
 

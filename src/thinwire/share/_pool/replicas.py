@@ -14,6 +14,7 @@ from typing import Any
 import torch
 
 from thinwire._base.allocator import keep_freed_memory
+from thinwire._base.devices import spare_memory
 from thinwire._base.printing import printable
 from thinwire.share._dealing.precision import (
     CPU_COPYING,
@@ -29,7 +30,7 @@ from thinwire.share._pool.feed import Buffers, Feed, Update
 from thinwire.share._pool.pool import Pool
 from thinwire.share._pool.reasons import Certainty
 from thinwire.share._script.data_parallel import chunking_of
-from thinwire.share._script.devices import free_memory, spare_memory
+from thinwire.share._script.devices import free_memory
 from thinwire.share._script.following import MAX_DIGESTS, Follower, History
 from thinwire.share._script.names import model_name
 from thinwire.share._script.state import State, postpone_full_collections, structure_of

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from thinwire._base import log
-from thinwire._base.devices import spare_memory as spare_memory
+from thinwire._base.devices import spare_memory
 from thinwire._base.observing import one_line
 from thinwire._base.system.kind import has_windows_drivers
 from thinwire.share import _time

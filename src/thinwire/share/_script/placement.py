@@ -11,8 +11,8 @@ import weakref
 from torch import nn
 
 from thinwire._base import log
+from thinwire._base.devices import spare_memory
 from thinwire.share._errors import UndividableError
-from thinwire.share._script.devices import spare_memory
 
 _ADVICE = (
     "Saving that memory by gradient checkpointing or quantized weights, and not by swapping blocks "

@@ -8,9 +8,9 @@ from collections.abc import Hashable
 
 import torch
 
+from thinwire._base.devices import spare_memory
 from thinwire._base.system.memory import memory_facts
 from thinwire.share._memory.copies import is_shared
-from thinwire.share._script.devices import spare_memory
 from thinwire.wire.staging import HostCopy, to_device
 
 _MARGIN = 4
