@@ -5,6 +5,7 @@ Shape suffixes: K kept entries, L layers.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Sequence
 
 import numpy as np
@@ -28,6 +29,14 @@ def prepare_few_bits(x: torch.Tensor) -> None:
     round_kernels(x, _COMPILED_FROM)
 
 
+@functools.cache
+def _levels_on(device: torch.device) -> torch.Tensor:
+    """The values of the 16 codes. They are kept, because a copy to a GPU waits for its queue."""
+    levels = [*_MAGNITUDES, *(-magnitude for magnitude in _MAGNITUDES)]
+    with torch.inference_mode(False):
+        return torch.tensor(levels, dtype=torch.float32, device=device)
+
+
 def to_e3m0(x: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     """Codes and scales of a vector, on its device: each value becomes the nearest of 0 and
     ±1, ±1/2 … ±1/64 times the largest magnitude of its block.
@@ -43,7 +52,7 @@ def to_e3m0(x: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
             native.to_e3m0(x.numpy(), BLOCK, codes.numpy(), scales.numpy())
         return codes, scales
     sizes = F.pad(x.float(), (0, -count % BLOCK)).view(-1, BLOCK).abs()
-    scales, levels = sizes.amax(dim=1), sizes.new_tensor(_MAGNITUDES)
+    scales, levels = sizes.amax(dim=1), _levels_on(x.device)[: len(_MAGNITUDES)]
     sizes /= scales.clamp(min=torch.finfo(torch.float32).tiny)[:, None]
     codes = torch.bucketize(sizes, (levels[1:] + levels[:-1]) / 2, out_int32=True)
     signed = codes.view(-1)[:count].to(torch.uint8) + 8 * (x < 0).to(torch.uint8)
@@ -55,7 +64,7 @@ def from_e3m0(codes: torch.Tensor, scales: torch.Tensor, count: int) -> torch.Te
     values = scales.new_empty(count)
     if codes.is_meta or not count:
         return values
-    levels = scales.new_tensor([*_MAGNITUDES, *(-each for each in _MAGNITUDES)])
+    levels = _levels_on(scales.device)
     fit = len(codes) == -(-count // 2) and len(scales) == -(-count // BLOCK)
     if fit and (native := round_kernels(values, _COMPILED_FROM)):
         native.from_e3m0(codes.numpy(), scales.numpy(), BLOCK, levels.numpy(), values.numpy())

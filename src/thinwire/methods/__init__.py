@@ -12,6 +12,7 @@ from thinwire.methods.backup import BackupWorkers
 from thinwire.methods.base import Look, Method, Paper, Traits, Wishes
 from thinwire.methods.bytescheduler import ByteScheduler
 from thinwire.methods.choco import ChocoSGD
+from thinwire.methods.continuous import Continuous
 from thinwire.methods.dcasgd import DCASGD
 from thinwire.methods.dcdpsgd import DCDPSGD
 from thinwire.methods.ddp import DDP
@@ -69,6 +70,7 @@ __all__ = [
     "BackupWorkers",
     "ByteScheduler",
     "ChocoSGD",
+    "Continuous",
     "DeMo",
     "DiLoCo",
     "FedAvg",

@@ -17,6 +17,7 @@ from thinwire._base.advice import method_words
 from thinwire.methods.adsp import ADSP
 from thinwire.methods.ashl import ASHL
 from thinwire.methods.base import Method
+from thinwire.methods.continuous import Continuous
 from thinwire.methods.diloco import DiLoCo
 from thinwire.methods.gtopk import GTopK
 from thinwire.methods.lags import LAGS
@@ -139,6 +140,13 @@ def _diloco(facts: Facts) -> Settings:
     return {"every": every} | outer | bits | _lr_scale(facts, gain)
 
 
+def _continuous(facts: Facts) -> Settings:
+    """However slow the link is, a short training gets ten rounds."""
+    most = Continuous.max_steps
+    steps = min(max(facts.steps // 10, 4), most) if facts.steps else most
+    return {"max_steps": steps} | _lr_scale(facts)
+
+
 def outer_settings(rounds: float, headroom: float = math.inf) -> Settings:
     """An outer optimizer that doesn't overshoot in so many rounds, with this `Facts.headroom`."""
     if rounds < 10 or headroom < 1:
@@ -156,6 +164,7 @@ RULES: dict[type[Method], Callable[[Facts], Settings]] = {
     ADSP: _adsp,
     ASHL: _ashl,
     DiLoCo: _diloco,
+    Continuous: _continuous,
 }
 """For two ranks or more. Each gives at least one setting, or its line would be a bare name."""
 
@@ -168,7 +177,7 @@ def fitted(kind: type[Method], facts: Facts) -> Method:
 def steps_needed(kind: type[Method], facts: Facts) -> int:
     """The length below which even the rule's settings may end 5 % above DDP's loss."""
     # Some methods spread a rank's progress by way of one peer or a server, which takes longer.
-    per_rank = {ODSGD: 0, SAPS: 200, ADSP: 200, ASHL: 200}.get(kind, 40)
+    per_rank = {ODSGD: 0, Continuous: 0, SAPS: 200, ADSP: 200, ASHL: 200}.get(kind, 40)
     if facts.on_buckets:
         per_rank = _SHORT
     elif 0 < facts.rate <= _HIGH_RATE:  # `lr_scale` makes up for most
@@ -190,7 +199,9 @@ def fitted_line(method: Method, facts: Facts) -> str:
     key = next(iter(settings))
     published = method_words(name, **{key: getattr(kind, key)})
     words = method_words(name, **settings)
-    remark = "" if words == published else f" (the paper's form is {published})"
+    remark = (
+        "" if words == published or kind.paper is None else f" (the paper's form is {published})"
+    )
     return f"for {training}, {name} runs as {words}{remark}"
 
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Sequence
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 import torch
 
@@ -19,6 +20,13 @@ from thinwire.worker import Worker
 
 Reader: TypeAlias = Callable[[slice], torch.Tensor]
 """Returns a piece of a vector."""
+
+
+class Codes(NamedTuple):
+    """A vector in 4 bits, as `to_e3m0` gives it."""
+
+    codes: torch.Tensor
+    scales: torch.Tensor
 
 
 def start_sum_in_pieces(w: Worker, x: torch.Tensor, bits: int, key: str) -> Callable[[], Reader]:
@@ -84,6 +92,72 @@ def sum_in_4_bits(comm: Comm, x: torch.Tensor) -> None:
     read = _sum_reader(sums, swaps, x)
     for piece in pieces(x):
         x[piece] = read(piece)
+
+
+def sum_of_codes(comm: Comm, own: Codes, count: int) -> list[Codes]:
+    """Sum a vector of `count` values that each worker has coded in host memory. Blocks.
+
+    Returns:
+        The terms of the sum, equal on all workers. Two workers or hosts swap their vectors. More
+        of them round the sum again, as a host with several workers rounds its own.
+    """
+    levels = levels_of(comm)
+    if levels is None:
+        return _sum_of_codes(comm, own, count)
+    inside, between = levels
+    if between is None:
+        inside.post(0, Packet(tuple(own), "gradient"), "codes")
+        buffers = _buffers_from(inside, 0, "terms")
+        return [Codes(*buffers[index : index + 2]) for index in range(0, len(buffers), 2)]
+    if inside.size > 1:
+        came = [_buffers_from(inside, rank, "codes") for rank in range(1, inside.size)]
+        own = _rounded_sum(comm, [own, *came], count)
+    terms = _sum_of_codes(between, own, count)
+    packet = Packet(tuple(buffer for term in terms for buffer in term), "gradient")
+    for rank in range(1, inside.size):
+        inside.post(rank, packet, "terms")
+    return terms
+
+
+def _sum_of_codes(comm: Comm, own: Codes, count: int) -> list[Codes]:
+    if comm.size == 2:
+        return _all_to_all(comm, [own, own], "swap")
+    # Parts of whole blocks are cut from the codes, and joined again, without decoding them.
+    blocks = [len(own.scales) * rank // comm.size for rank in range(comm.size + 1)]
+    parts = [
+        Codes(own.codes[start * BLOCK // 2 : stop * BLOCK // 2], own.scales[start:stop])
+        for start, stop in itertools.pairwise(blocks)
+    ]
+    length = min(blocks[comm.rank + 1] * BLOCK, count) - blocks[comm.rank] * BLOCK
+    mine = _rounded_sum(comm, _all_to_all(comm, parts, "part"), length)
+    sums = _all_to_all(comm, [mine] * comm.size, "sums")
+    return [Codes(*map(torch.cat, zip(*sums, strict=True)))]
+
+
+def _all_to_all(comm: Comm, parts: Sequence[Codes], tag: str) -> list[Codes]:
+    """Each worker's part for this one. An all-gather would forward parts over slow pairs."""
+    for distance in range(1, comm.size):
+        rank = (comm.rank + distance) % comm.size
+        comm.post(rank, Packet(tuple(parts[rank]), "gradient"), tag)
+    return [
+        parts[rank] if rank == comm.rank else Codes(*_buffers_from(comm, rank, tag))
+        for rank in range(comm.size)
+    ]
+
+
+def _buffers_from(comm: Comm, rank: int, tag: str) -> tuple[torch.Tensor, ...]:
+    packet = comm.wait(rank, tag).packet
+    assert packet is not None
+    return packet.buffers
+
+
+def _rounded_sum(comm: Comm, terms: Sequence[Sequence[torch.Tensor]], count: int) -> Codes:
+    total = from_e3m0(terms[0][0], terms[0][1], count)
+    for codes, scales in terms[1:]:
+        total.add_(from_e3m0(codes, scales, count))
+    comm.spend(dequantise_work(count * len(terms)))
+    comm.spend(quantise_work(count))
+    return Codes(*to_e3m0(total))
 
 
 def _start_sum(

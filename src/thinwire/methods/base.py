@@ -238,6 +238,12 @@ class Method(ABC):
         return not self.num_servers
 
     @property
+    def steps_together(self) -> bool:
+        """Whether a script's ranks wait for each other, so that one which has skipped steps or
+        ended its loop must take empty ones."""
+        return self.traits.synchronous
+
+    @property
     def paced(self) -> bool:
         """Whether the workers synchronize after rounds in which faster ones take more steps."""
         return self.traits.synchronous and not (self.num_servers or self.equal_steps)
@@ -245,7 +251,7 @@ class Method(ABC):
     @property
     def follows_speed(self) -> bool:
         """Whether `tw.rounds` and a Trainer give faster ranks more steps. A `paced` method needs
-        that. One with a server may ask for it, and then assigns an unedited loop's batches too.
+        that. An asynchronous one may ask for it, and then assigns an unedited loop's batches too.
         """
         return self.paced
 

@@ -31,6 +31,7 @@ from thinwire.methods.backup import BackupWorkers
 from thinwire.methods.base import Method
 from thinwire.methods.bytescheduler import ByteScheduler
 from thinwire.methods.choco import ChocoSGD
+from thinwire.methods.continuous import Continuous
 from thinwire.methods.dcasgd import DCASGD
 from thinwire.methods.dcdpsgd import DCDPSGD
 from thinwire.methods.ddp import DDP
@@ -82,6 +83,7 @@ METHODS: dict[str, type[Method]] = {
     "slowmo": SlowMo,
     "diloco": DiLoCo,
     "streaming": StreamingDiLoCo,
+    "continuous": Continuous,
     "sparseloco": SparseLoCo,
     "demo": DeMo,
     "asgd": ASGD,

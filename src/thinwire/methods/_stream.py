@@ -1,0 +1,277 @@
+"""The task that averages the fragments of `continuous`, and the worker's side of it.
+
+A round begins when any worker asks for it. The tasks then tell each other their news, and sum each
+fragment with whatever their workers have offered. So a round needs no other rank's script, and a
+rank that waits for one can't deadlock with the script's collectives. Nothing is sent while no
+worker takes steps.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+from types import TracebackType
+from typing import NamedTuple
+
+import torch
+
+from thinwire import collectives
+from thinwire._base.flat import digest
+from thinwire.errors import DeadlineError, ThinwireError
+from thinwire.methods._fragments import Fragment, has_room, parts_of
+from thinwire.methods.outer import outside
+from thinwire.wire.base import ANY, Arrival, Comm, Task
+from thinwire.wire.packet import Packet
+from thinwire.worker import Worker
+
+KEY = "stream"
+"""The name of the stream in `Worker.under_way`."""
+
+_SHORTEST_PAUSE, _LONGEST_PAUSE = 0.001, 0.1
+"""Seconds between two looks of a worker that waits for an average."""
+
+_serial = itertools.count()
+"""Names the streams of a process. After a restart, the last one may still be ending its round."""
+
+
+class _News(NamedTuple):
+    """A task's message before a round, or a worker's request for that round.
+
+    Attributes:
+        round: its number, from 1.
+        is_request: whether it only asks for the round.
+        work: the worker's steps, each weighted by its share of a step's samples.
+        has_ended: whether the worker offers nothing any more.
+    """
+
+    round: float
+    is_request: float
+    work: float = 0.0
+    has_ended: float = False
+
+
+def _packet(*numbers: float) -> Packet:
+    return Packet((torch.tensor(numbers, dtype=torch.float64, device="cpu"),), "control")
+
+
+def _numbers_in(arrival: Arrival) -> list[float]:
+    assert arrival.packet is not None
+    return arrival.packet.buffers[0].tolist()
+
+
+class Stream:
+    """One worker's part in the averaging. It connects at the first step, and ends with the block.
+
+    The worker calls the public methods between two steps. The task runs `_run`. They share the
+    fragments, which have locks, and counters that only one of them writes.
+
+    Args:
+        w: the worker, which is one of several.
+        num_fragments: the least number of fragments.
+        min_steps: the least steps from the beginning of a round to the next.
+
+    Attributes:
+        round_steps: this worker's steps during the last whole round.
+    """
+
+    def __init__(self, w: Worker, num_fragments: int, min_steps: int):
+        self.round_steps = 0
+        self._w = w
+        self._num_fragments = num_fragments
+        self._min_steps = min_steps
+        self._theta = w.remember_model("theta", on_host=True)
+        self._others = [rank for rank in range(w.size) if rank != w.rank]
+        self._fragments: list[Fragment] = []
+        self._task: Task | None = None
+        self._line: Comm | None = None
+        self._name = ""
+        self._places = dict.fromkeys(self._others, 0.0)
+        # Written by the worker.
+        self._steps = 0
+        self._work = 0.0
+        self._share = 1 / w.size
+        self._asked = 0
+        self._has_ended = False
+        self._taken_at_step = 0
+        self._ahead = num_fragments
+        # Written by the task.
+        self._round = 0
+        self._heard = 0.0
+        self._round_began = 0
+        self._is_idle = True
+        self._taken = 0
+        self._speed_of_all = float(w.size)
+
+    def __enter__(self) -> Stream:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, _: BaseException | None, __: TracebackType | None
+    ) -> None:
+        """A restart or an error ends the program here. It mustn't block, so the task goes on."""
+        if self._task is not None and not self._has_ended:
+            self._has_ended = True
+            with contextlib.suppress(ThinwireError):  # the connections may be what has failed
+                self._ask()
+
+    @property
+    def global_steps(self) -> float:
+        """An estimate of all workers' samples so far, in steps of the plan."""
+        return self._work * self._speed_of_all
+
+    def after_step(self, share: float) -> None:
+        """Merge what has arrived, and offer the step's update. Only the first call blocks.
+
+        Args:
+            share: this worker's part of a step's samples.
+        """
+        self._steps += 1
+        self._work += share
+        self._share = share
+        if self._steps == 1:
+            self._speed_of_all = 1 / share
+        if self._task is None:
+            self._connect()
+        self._w.comm.now()  # in a simulation, this lets the step's time pass for the task too
+        self._merge()
+        # Coding is wasted on a fragment that the next step will change before the task takes it.
+        taken, self._taken_at_step = self._taken - self._taken_at_step, self._taken
+        if taken or not self._is_idle:
+            self._ahead = max(taken + 1, self._ahead - 1)
+        since_round = self._steps - self._round_began
+        # Another worker may ask for the round up to a step sooner than this one.
+        if since_round + 1 >= self._min_steps or not self._is_idle:
+            self._offer(self._ahead)
+        if since_round >= self._min_steps:
+            self._ask()
+
+    def wait_until_within(self, max_steps: int) -> None:
+        """Wait until fewer than so many steps of each fragment are without an average. Blocks."""
+        comm, task = self._w.comm, self._task
+        began = None
+        while task is not None and self._oldest() >= max_steps:
+            began = comm.now() if began is None else began
+            self._offer(len(self._fragments))
+            self._ask()
+            pause = min(max((comm.now() - began) / 16, _SHORTEST_PAUSE), _LONGEST_PAUSE)
+            with contextlib.suppress(DeadlineError):
+                task.wait(pause)  # unlike a sleep, that counts as waiting for the other ranks
+            if task.done:
+                task.wait()  # raises what has ended it
+            self._merge()
+
+    def keep_near(self, lead: int) -> None:
+        """Wait until no worker is more than `lead` steps behind. All workers call it after each
+        step. Blocks."""
+        comm, stride = self._w.comm, max(lead // 4, 1)
+        if self._steps % stride:
+            return
+        tag = ("place", self._name)
+        for rank in self._others:
+            comm.post(rank, _packet(self._steps), tag)
+        for rank in self._others:
+            while self._places[rank] < self._steps + stride - lead:
+                (self._places[rank],) = _numbers_in(comm.wait(rank, tag))
+
+    def flush(self) -> None:
+        """Average the last updates, and give all workers the common model. Blocks."""
+        task = self._task or self._connect()
+        self.wait_until_within(1)
+        self._has_ended = True
+        self._ask()
+        task.wait()
+        for fragment in self._fragments:
+            fragment.absorb()
+        self._w.params.copy_(self._theta)
+
+    def _oldest(self) -> int:
+        return self._steps - min(fragment.averaged for fragment in self._fragments)
+
+    def _merge(self) -> None:
+        w = self._w
+        for fragment in self._fragments:
+            if fragment.has_news:
+                with w.phase("merge"):
+                    fragment.merge(w.params, list(outside(fragment.part, w.frozen)))
+
+    def _offer(self, count: int) -> None:
+        w, first = self._w, self._taken
+        with w.phase("encode"):
+            for number in range(first, first + min(count, len(self._fragments))):
+                fragment = self._fragments[number % len(self._fragments)]
+                fragment.offer(w.params, self._steps, self._share)
+
+    def _ask(self) -> None:
+        """Wake the other ranks' tasks, whose news then wake this rank's."""
+        if self._asked <= self._round:
+            self._asked = self._round + 1
+            assert self._line is not None
+            self._post(self._line, _News(self._asked, is_request=True))
+
+    def _post(self, comm: Comm, news: _News) -> None:
+        packet = _packet(*news)
+        for rank in self._others:
+            comm.post(rank, packet, "news")
+
+    def _connect(self) -> Task:
+        """Agree on the common model, and start the task. All workers call. Blocks."""
+        w = self._w
+        last = w.under_way.get(KEY)
+        if last is not None and last._task is not None:
+            last._task.wait()  # it writes the same common model
+        parts = parts_of(len(self._theta), self._num_fragments)
+        # A checkpoint or unfrozen layers may have caught the ranks at different fragments. Any
+        # common model will do, since a worker sends its whole difference from it.
+        compares = w.steps > 0 and not self._theta.is_meta
+        digests = [int(digest(self._theta[part]), 16) >> 1 if compares else 0 for part in parts]
+        own = torch.tensor([next(_serial), *digests], device="cpu")
+        numbers, *versions = torch.stack(w.all_gather(own)).T.tolist()
+        for index, part in enumerate(parts):
+            if len(set(versions[index])) > 1:
+                collectives.broadcast(w.comm, self._theta[part], 0, tag=("stream", index))
+        if has_room(w.params, parts):
+            self._theta = self._theta.to(w.params.device)
+            w.state.theta = self._theta
+        self._fragments = [Fragment(self._theta, part) for part in parts]
+        self._ahead = len(parts)
+        self._name = f"stream {numbers[0]}"
+        # The communicator of a program that has ended keeps the program's tags.
+        self._line = w.comm.start(lambda comm: comm, self._name).wait()
+        self._task = w.comm.start(self._run, self._name)
+        w.under_way[KEY] = self
+        return self._task
+
+    # The task.
+
+    def _run(self, comm: Comm) -> None:
+        while not all(news.has_ended for news in self._meet(comm)):
+            self._is_idle = False
+            for fragment in self._fragments:
+                offer = fragment.take()
+                self._taken += 1
+                fragment.sum(comm, offer)
+            self.round_steps = self._steps - self._round_began
+            self._is_idle = True
+
+    def _meet(self, comm: Comm) -> list[_News]:
+        """Wait until a worker asks for the next round, and return all tasks' news. Blocks."""
+        number = self._round + 1
+        news: dict[int, _News] = {}
+        while len(news) < comm.size:
+            if comm.rank not in news and max(self._asked, self._heard) >= number:
+                self._round_began = self._steps
+                # First, so that a worker which ends after the next line asks for a further round.
+                self._round = number
+                news[comm.rank] = _News(number, False, self._work, self._has_ended)
+                self._post(comm, news[comm.rank])
+                continue
+            is_awaited = comm.rank in news or comm.simulated
+            arrival = comm.wait(ANY, "news", None if is_awaited else math.inf)
+            message = _News(*_numbers_in(arrival))
+            self._heard = max(self._heard, message.round)
+            if not message.is_request:
+                news[arrival.src] = message
+        if own_work := news[comm.rank].work:
+            self._speed_of_all = sum(each.work for each in news.values()) / own_work
+        return list(news.values())

@@ -1,0 +1,158 @@
+"""`continuous`: local steps without pause, beside a stream of averages that waits for no step.
+
+    worker  ─ step ─┬─ step ─┬─ step ─┬─ step ─┬─      after a step: merge what has arrived,
+                    ▼        ▲▼       ▲▼       ▲▼      and offer the fragments that come next
+    task            ├ 1 ┼ 2 ┼ 3 ┼ 4 ┤ ├ 1 ┼ 2 ┼ 3      a round: each fragment's sum in turn
+
+`_stream.py` has the task, and `_fragments.py` the arithmetic.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import ClassVar, Literal
+
+from thinwire.compress.rounding import MeanForm
+from thinwire.errors import InputError, check_choices
+from thinwire.methods._stream import Stream
+from thinwire.methods.base import Method, Traits
+from thinwire.methods.rounds import batches_by_speed, check_lr_scale
+from thinwire.worker import Batch, Worker
+
+
+@dataclass(frozen=True, kw_only=True)
+class Continuous(Method):
+    """Every worker takes local steps, while their updates are averaged in the background.
+
+    The model travels in 4 bits, one fragment after the other, as fast as the links allow. A *round*
+    is one pass over all fragments, and sends an eighth of the bytes of one of DDP's steps. The
+    method keeps one float32 copy of the weights, on the GPU if there is room. Its messages depend
+    on timing, so real runs don't repeat bit for bit.
+
+    Update rule, for each fragment in turn: worker r sends `c_r = round(x_r − θ)`. When the sum
+    `Δ = Σ_r s_r · c_r` has arrived, `θ ← θ + Δ` and `x_r ← x_r + Δ − c_r`. Here s_r is the worker's
+    share of a step's samples. So x_r is always the common model θ plus what it has yet to send. A
+    worker that has no new step sends zero.
+
+    It draws on four papers. The fragments and their 4 bits are from Streaming DiLoCo (Douillard and
+    others, 2025). The merge that keeps the local progress is from LOSCAR-SGD. Taking whatever work
+    is ready is from Anytime Minibatch (Ferdinand and others, 2019) and Decoupled DiLoCo.
+
+    Args:
+        max_steps: a worker waits when it has taken so many steps since an average. With equal
+            steps it also waits when it is so many steps ahead of another worker.
+        min_steps: a round begins at most once in so many steps, which bounds the time for coding.
+        fragments: the least number of fragments. A large model gets more.
+        lr_scale: multiplies the learning rate of the local steps, as in `localsgd`.
+        pace: with "speed", faster workers take more steps. With "equal" they never get more work.
+            With "auto", a script's faster ranks get larger batches, or more steps where the batches
+            must stay equal.
+
+    Example:
+        >>> Continuous(pace="speed").follows_speed, Continuous().follows_speed
+        (True, False)
+    """
+
+    max_steps: int = 32
+    min_steps: int = 2
+    fragments: int = 4
+    lr_scale: float = 1.0
+    pace: Literal["auto", "equal", "speed"] = "auto"
+
+    traits: ClassVar[Traits] = Traits(
+        traffic="m·(P−1)/P a round, as often as the links allow",
+        staleness="a round, and at most `max_steps` local steps",
+        agree=True,
+        evaluate_at="call",
+        packets_only=True,
+        resumable=True,
+    )
+    proposed: ClassVar[bool] = False  # a plan's rule advises it by a formula
+
+    def __post_init__(self) -> None:
+        if not 1 <= self.min_steps < self.max_steps:
+            raise InputError(
+                f"min_steps = {self.min_steps} and max_steps = {self.max_steps}: min_steps must be "
+                "at least 1, and less than max_steps"
+            )
+        if self.fragments < 1:
+            raise InputError(f"fragments = {self.fragments}: at least 1 is needed")
+        check_lr_scale(self.lr_scale)
+        check_choices(self)
+
+    @property
+    def period(self) -> int:
+        """See `Method`."""
+        return self.max_steps
+
+    @property
+    def mean_form(self) -> MeanForm:
+        """See `Method`."""
+        return "e3m0"
+
+    @property
+    def steps_together(self) -> bool:
+        """See `Method`."""
+        return True
+
+    @property
+    def equal_steps(self) -> bool:
+        """See `Method`."""
+        return self.pace != "speed"
+
+    @property
+    def follows_speed(self) -> bool:
+        """See `Method`."""
+        return self.pace == "speed"
+
+    def worker(self, w: Worker) -> None:
+        """See `Method`."""
+        if w.size == 1:
+            for batch in _in_step(w, lambda: None):
+                w.apply(w.gradient(batch))
+        else:
+            self._train_beside_stream(w)
+        w.evaluate(w.plan.steps)
+
+    def _train_beside_stream(self, w: Worker) -> None:
+        with Stream(w, self.fragments, self.min_steps) as stream:
+            for batch in self._batches(w, stream):
+                w.apply(w.gradient(batch), self.lr_scale)
+                stream.after_step(batch.weight)
+                stream.wait_until_within(self.max_steps)
+            stream.flush()
+
+    def _batches(self, w: Worker, stream: Stream) -> Iterator[Batch]:
+        """A script's loop assigns its batches itself. In a task, the method does."""
+        is_task = w.plan.steps < math.inf
+        if not is_task and self.pace == "speed":
+            return w.batches()
+        if not is_task or self.pace == "equal":
+            return _in_step(w, lambda: stream.keep_near(self.max_steps))
+        if w.before_step is not None:  # a checkpoint needs places that all workers pass
+            return batches_by_speed(w)
+        return _on_demand(w, stream)
+
+
+def _in_step(w: Worker, after_step: Callable[[], None]) -> Iterator[Batch]:
+    """A batch for every step of the plan."""
+    w.evaluate(w.steps, of="mean")
+    for done, batch in enumerate(w.batches(), w.steps + 1):
+        yield batch
+        after_step()
+        if done < w.plan.steps:
+            w.evaluate(done, of="mean")
+
+
+def _on_demand(w: Worker, stream: Stream) -> Iterator[Batch]:
+    """Batches until all workers together have had the plan's samples."""
+    first = w.steps
+    w.evaluate(first)
+    for batch in w.batches(math.inf):
+        yield batch
+        done = first + round(stream.global_steps)
+        if done >= w.plan.steps:
+            return
+        w.evaluate(done)
