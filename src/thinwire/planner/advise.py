@@ -1,13 +1,11 @@
 """A plan: the rule's advice beside the other methods, held against memory, targets and deadlines.
 
-`rule.advise` chooses the method and its settings, as it does for `method="auto"`. A plan adds what
-a running script can't do: leave machines out, lengthen the training, and aim at money, energy or a
-deadline.
+`rule.advise` chooses the method, as it does for `method="auto"`. A plan adds what a running script
+can't do: leave machines out, and aim at money, energy or a deadline.
 """
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import permutations
@@ -16,8 +14,7 @@ from typing import TypeAlias
 from thinwire.cluster import Cluster
 from thinwire.planner.explain import explained
 from thinwire.planner.machines import WORTH, delivered, left_out, links_measured, subsets
-from thinwire.planner.memory import able_nodes, memory_by_node
-from thinwire.planner.options import state_of
+from thinwire.planner.memory import able_nodes, memory_by_node, state_of
 from thinwire.planner.predict import (
     METHODS,
     Prediction,
@@ -29,8 +26,8 @@ from thinwire.planner.predict import (
     update_times,
 )
 from thinwire.planner.result import Objective, Plan
-from thinwire.planner.rounds import Cost, Wire, all_gather
-from thinwire.planner.rule import Advice, Option, Situation, advise
+from thinwire.planner.rounds import Cost, Wire
+from thinwire.planner.rule import MAX_STEPS, TOLERANCE, Advice, Option, Situation, advise
 from thinwire.planner.workload import Workload, compute_times, memory_time
 
 Refine: TypeAlias = Callable[
@@ -43,7 +40,8 @@ def situation_of(
 ) -> Situation:
     """What the rule needs to know, at the cluster's stated rates; by default with the workload's
     optimizer and steps."""
-    wire, updates, table = Wire(cluster), update_times(workload, cluster), workload.table
+    wire = Wire(cluster)
+    updates = update_times(workload, cluster)
     return Situation(
         step_times=tuple(map(sum, zip(compute_times(workload, cluster), updates, strict=True))),
         num_params=workload.num_params,
@@ -54,25 +52,23 @@ def situation_of(
         steps=steps or workload.steps,
         adapters=workload.storage.frozen_params > workload.num_params,
         pass_time=max(memory_time(node, read=4 * workload.num_params) for node in cluster.nodes),
-        detour=_detours(cluster, workload.nbytes),
-        # A sample takes two operations for each weight that it uses.
-        embeddings=table is not None and 0 < table.forward_flops < workload.num_params,
+        detour=_detour(cluster, workload.nbytes),
         hosts=cluster.hosts(),
         inside=wire.inside_hosts(workload.nbytes).transfer,
     )
 
 
-def _detours(cluster: Cluster, nbytes: int) -> dict[str, float]:
-    """Time per byte over the all-reduce's. A ring passes an uplink once and uses few pairs of
-    nodes; sparseloco's all-gather, and the all-to-all before streaming's, use many."""
-    size, wire = cluster.size, Wire(cluster)
-    if size < 3 or cluster.uniform() or len(set(cluster.hosts() or ())) > 1:
-        return {}
-    half = wire.all_reduce(nbytes).transfer / 2
-    scatter = gather = wire.cost(all_gather(size, nbytes // size)).transfer
-    if size <= 256:  # its pairs grow with the square
-        scatter = wire.busiest((pair, nbytes / size) for pair in permutations(range(size), 2))
-    return {"sparseloco": gather / half, "streaming": (scatter + gather) / 2 / half} if half else {}
+def _detour(cluster: Cluster, nbytes: int) -> float:
+    """`Situation.detour`. A ring passes an uplink once and uses few pairs of nodes, but direct
+    sends use all pairs."""
+    size = cluster.size
+    # Two nodes are one pair, and the pairs of hundreds would take too long to count.
+    if not 2 < size <= 256 or cluster.uniform() or len(set(cluster.hosts() or ())) > 1:
+        return 1.0
+    wire = Wire(cluster)
+    ring = wire.all_reduce(nbytes).transfer
+    direct = 2 * wire.busiest((pair, nbytes / size) for pair in permutations(range(size), 2))
+    return direct / ring if ring else 1.0
 
 
 def advice_for(
@@ -82,7 +78,6 @@ def advice_for(
     steps: int | None = None,
     allowed: Callable[[Option], bool] = lambda option: True,
     by_speed: bool = True,
-    fine_tune: bool = False,
     rate: float = 0.0,
     batch_factors: tuple[float, ...] = (),
 ) -> Advice:
@@ -90,13 +85,12 @@ def advice_for(
     nodes = cluster.nodes
     room = len(able_nodes(workload, nodes, "ssgd"))
     situation = situation_of(workload, cluster, optimizer, steps)
-    situation = replace(
-        situation, by_speed=by_speed, fine_tune=fine_tune, rate=rate, batch_factors=batch_factors
-    )
-    fits = functools.cache(lambda method: len(able_nodes(workload, nodes, method)) >= room)
-    return advise(
-        situation, lambda each: allowed(each) and fits(state_of(each.method, each.settings))
-    )
+    situation = replace(situation, by_speed=by_speed, rate=rate, batch_factors=batch_factors)
+
+    def fits(option: Option) -> bool:
+        return len(able_nodes(workload, nodes, option.method)) >= room
+
+    return advise(situation, lambda option: allowed(option) and fits(option))
 
 
 def plan(
@@ -129,14 +123,14 @@ def plan(
     times, able = job.step_times, able_nodes(job, cluster.nodes)
     fastest = min(able or range(cluster.size), key=lambda i: times[i])
     alone = formula("alone", *_part(job, real, [fastest]), settings)
-    rows, picks = [replace(alone, nodes=(fastest,), extra=1.0)], {}
+    rows, picks = [replace(alone, nodes=(fastest,), extra=1.0, loss_increase=0.0)], {}
     if cluster.size > 1:
         for nodes in [(), *subsets(cluster, times, able_nodes(job, cluster.nodes, "ssgd"))]:
             found, pick, advice = _rows_on(job, real, nodes, settings, methods)
             rows += found
             picks[pick] = advice
     rows = [_with_memory(row, job, cluster) for row in rows]
-    advised, skipped = _advised(rows, picks), {}
+    advised, skipped = _advised(rows, list(picks)), {}
     if refine is not None:
         rows, skipped = refine(rows, settings, advised)
         rows = [_with_memory(row, job, cluster) for row in rows]
@@ -181,32 +175,36 @@ def _rows_on(
     advice = advice_for(
         job,
         cluster,
-        allowed=lambda option: methods is None or option.method in ("alone", "ssgd", *methods),
+        allowed=lambda option: methods is None or option.method in ("ssgd", *methods),
         by_speed=settings.local_steps == "by_speed",
     )
-    if advice.one_machine and advice.faster and (soonest := advice.soonest):
-        # A longer training makes up for its price, and still ends before one machine's.
-        others = (each for each in advice.options if each.method != soonest.method)
-        advice = replace(advice, options=(soonest, *others), one_machine=False)
-    ddp = formula("ddp", job, cluster, settings)
-    options = [_option_row(each, advice, job, ddp) for each in advice.options]
+    ddp = replace(formula("ddp", job, cluster, settings), extra=1.0, loss_increase=0.0)
+    best = _option_row(advice, job, ddp)
     if nodes:
-        label = f"{options[0].label} without {gone}"
-        return [replace(options[0], label=label, nodes=nodes, without=gone)], label, advice
-    rows = [replace(ddp, extra=1 / advice.alone.extra)]
-    rows += [formula(name, job, cluster, settings) for name in METHODS[2:]]
-    rows += [options[0], *(row for row in options if row.lossy)]
+        label = f"{best.label} without {gone}"
+        return [replace(best, label=label, nodes=nodes, without=gone)], label, advice
+    rows = [ddp, *(formula(name, job, cluster, settings) for name in METHODS[2:]), best]
+    if advice.other and not best.lossy:
+        rows.append(_option_row(replace(advice, best=advice.other), job, ddp))
     if max(job.step_times) > 1.05 * min(job.step_times) and settings.batch == "equal":
         uneven = formula("ddp", job, cluster, replace(settings, batch="by_speed"))
-        rows.append(replace(uneven, label="ddp with batches by speed", extra=rows[0].extra))
-    return list({row.label: row for row in rows}.values()), options[0].label, advice
+        rows.append(
+            replace(uneven, label="ddp with batches by speed", extra=1.0, loss_increase=0.0)
+        )
+    return rows, best.label, advice
 
 
-def _option_row(option: Option, advice: Advice, job: Workload, ddp: Prediction) -> Prediction:
-    """The rule's own figures as a row."""
-    settings, cover = option.settings, 0.0
-    if option.method == "streaming":
-        cover = settings.get("delay", 1) * settings.get("fragments", 4) / settings["every"]
+def _option_row(advice: Advice, job: Workload, ddp: Prediction) -> Prediction:
+    """The rule's own figures for its best option, as a row."""
+    option = advice.best
+    settings = dict(option.settings)
+    cover = 0.0
+    loss_increase = 0.0
+    if option.method == "continuous":
+        if not advice.situation.by_speed:
+            settings["pace"] = "equal"
+        cover = option.compute * MAX_STEPS / option.every
+        loss_increase = None if advice.warning else TOLERANCE
     transfer = option.communication - option.latency
     update = option.compute * ddp.update / (ddp.compute + ddp.update)
     return make_row(
@@ -218,12 +216,13 @@ def _option_row(option: Option, advice: Advice, job: Workload, ddp: Prediction) 
         update=update,
         overhead=option.codec,
         cost=Cost(option.latency, transfer, option.sent * len(job.step_times)),
-        exposed=max(0.0, option.step_time - option.compute - option.codec),
-        cover=cover * option.compute,
-        extra=option.extra / advice.alone.extra,
-        extrapolated=bool(replace(advice, options=(option,)).unmeasured),
-        loss_increase=option.price,
-        far_from_ddp=not option.near_ddp,
+        exposed=option.waiting,
+        period=round(option.every),
+        cover=cover,
+        extra=1.0,
+        loss_increase=loss_increase,
+        extrapolated=bool(advice.warning),
+        far_from_ddp=bool(advice.warning),
     )
 
 
@@ -238,15 +237,14 @@ def _with_memory(row: Prediction, job: Workload, cluster: Cluster) -> Prediction
     return replace(row, memory=max(need.on(node) for need, node in needs), fits=fits)
 
 
-def _advised(rows: Sequence[Prediction], picks: dict[str, Advice]) -> str:
-    """The label of the rule's pick on all machines, unless fewer do clearly better, or as well
-    with an exact method."""
-    paying = [label for label, advice in picks.items() if not advice.one_machine]
-    able = [row for row in rows if row.label in paying and row.fits]
-    able = [row for row in able if row.progress >= rows[0].progress]
-    most = max((row.progress for row in able), default=0.0)
-    near = [row for row in able if row.progress * WORTH >= most]
-    return min(near, key=lambda row: row.lossy, default=rows[0]).label
+def _advised(rows: Sequence[Prediction], picks: Sequence[str]) -> str:
+    """The label of the rule's pick on all machines, unless fewer do clearly better, or about as
+    well with a safer method. One machine is the safest."""
+    alone = rows[0]
+    able = [alone, *(row for row in rows if row.label in picks and row.fits)]
+    most = max(row.samples_per_second for row in able)
+    near = [row for row in able if row.samples_per_second * WORTH >= most]
+    return min(near, key=lambda row: (row.lossy, row.far_from_ddp)).label
 
 
 def _advisable(row: Prediction, advised: str) -> bool:
@@ -272,5 +270,5 @@ def _chosen(rows: Sequence[Prediction], advised: str, aim: Objective) -> Predict
         able = [r for r in able if r.speedup_alone >= WORTH and not r.without] or able[:1]
     else:
         able.sort(key=lambda row: (row.method != "alone", row.lossy))
-    costs = [aim.cost(row) * (row.extra or rows[1].extra or 1.0) for row in able]
+    costs = [aim.cost(row) for row in able]
     return next(row for row, cost in zip(able, costs, strict=True) if cost <= WORTH * min(costs))

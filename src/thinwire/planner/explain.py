@@ -10,12 +10,11 @@ from functools import partial
 from thinwire.cluster import Cluster
 from thinwire.cluster.balance import dominant, imbalance_warnings
 from thinwire.planner.machines import PAYLOAD, WORTH, listed, over_time
-from thinwire.planner.memory import able_nodes, memory_by_node, shortage
-from thinwire.planner.options import state_of
+from thinwire.planner.memory import able_nodes, memory_by_node, shortage, state_of
 from thinwire.planner.predict import Prediction
 from thinwire.planner.result import TARGETS, Plan, Proposal
 from thinwire.planner.rounds import Wire
-from thinwire.planner.rule import Advice
+from thinwire.planner.rule import TOLERANCE, Advice
 from thinwire.planner.splitting import advise_split
 from thinwire.planner.workload import compute_times
 from thinwire.report.words import sooner_words
@@ -47,12 +46,13 @@ def explained(plan: Plan, cluster: Cluster, advice: Advice | None) -> Plan:
             return replace(plan, verdict=verdict, why=(*split.why, *why), split=split)
         return replace(plan, verdict=verdict, why=why)
     verdict = _with_deadline(_verdict(plan, row, cluster), plan, row)
+    of_loss = [advice.warning] if advice and advice.warning else []
     return replace(
         plan,
         verdict=verdict,
-        why=(*_why(plan, row, advice), _memory(plan, row, cluster)),
+        why=(*_why(plan, row), _memory(plan, row, cluster)),
         proposal=_proposal(plan, row, verdict),
-        warnings=(*_warnings(plan, row, cluster), *_cheaper_alone(plan, row, cluster)),
+        warnings=(*of_loss, *_warnings(plan, row, cluster), *_cheaper_alone(plan, row, cluster)),
         how_exact=tuple(_how_exact(plan, row, cluster)),
     )
 
@@ -68,14 +68,10 @@ def _verdict(plan: Plan, row: Prediction, cluster: Cluster) -> str:
     do = f"Leave {row.without} out and use" if row.without else "Use"
     what = f"one machine ({plan.fastest})" if row.method == "alone" else row.short
     text = f"{do} {what}{aim}" + (f": per sample {' and '.join(versus)}." if versus else ".")
-    if row.lossy and row.extra:
-        to_loss = faster_text(row.speedup_alone / row.extra, "one machine")
-        text += f" It changes the updates: judged by small trainings, it learns {to_loss}"
-        text += (
-            f" and ends {row.loss_increase:.1f} % above DDP's loss." if row.loss_increase else "."
-        )
-        if row.far_from_ddp and ddp.extra:
-            text += f" To end at DDP's loss, train {percent(row.extra / ddp.extra - 1)} longer."
+    if row.far_from_ddp:
+        text += f" It changes the updates, and may end more than {TOLERANCE:g} % above DDP's loss."
+    elif row.lossy and row.extra:
+        text += f" It changes the updates, and aims at DDP's loss within {TOLERANCE:g} %."
     elif row.lossy:
         text += " It changes the updates, so it may need more samples."
     elif "compress" in row.settings:
@@ -105,7 +101,7 @@ def _with_deadline(verdict: str, plan: Plan, row: Prediction) -> str:
     ) + (f" {others[0]} would be in time; test its loss first." if others else "")
 
 
-def _why(plan: Plan, row: Prediction, advice: Advice | None) -> Iterator[str]:
+def _why(plan: Plan, row: Prediction) -> Iterator[str]:
     if len(plan.nodes) == 1:
         return
     for each in {each.label: each for each in (plan.predictions[1], row)}.values():
@@ -116,20 +112,14 @@ def _why(plan: Plan, row: Prediction, advice: Advice | None) -> Iterator[str]:
                 f"({percent(each.parts[each.limit] / each.step_time)} of the step)."
             )
     if row.method == "alone" and plan.aim.target == "time" and plan.predictions[1].fits:
-        yield "The methods that end near DDP's loss are no faster, with their extra samples."
+        yield "On the same samples, the method that `auto` would take is not clearly faster."
     elif row.method == "ssgd":
         yield "ssgd works in any loop. Behind DDP or a Trainer it overlaps, as in the ddp row."
-    elif row.lossy and advice:
-        yield advice.loss
-    elif row.lossy:
+    elif row.lossy and row.loss_increase is None:
         yield (
             f"What {row.label} costs in loss is not known for this training. `--pilot` tests it "
             "briefly, `thinwire compare` in full."
         )
-    if row.far_from_ddp and advice:
-        yield '`method="auto"` would take a slower way that ends within 2 % of DDP\'s loss.'
-    if advice and advice.faster and plan.aim.target == "time":
-        yield advice.faster
 
 
 def _memory(plan: Plan, row: Prediction, cluster: Cluster) -> str:

@@ -1,4 +1,4 @@
-"""What kind of training a model and its optimizer make, which selects the table of losses.
+"""What kind of training a model and its optimizer make.
 
 torch is imported only by the functions, so that a plan is printed at once.
 """
@@ -10,17 +10,11 @@ import statistics
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from thinwire.planner.options import ASSUMED_STEPS
-
 if TYPE_CHECKING:
     import torch
     from torch import nn
 
     from thinwire.tasks import Task
-
-_LITTLE = 0.5
-"""Of a weight's size. In benchmarks/choosing/advice.py, trainings from scratch can move a
-weight by several times its size, and the full fine-tune by a third."""
 
 
 class Kind(NamedTuple):
@@ -46,8 +40,6 @@ class Kind(NamedTuple):
             "optimizer": self.optimizer,
             "steps": steps,
             "adapters": self.adapters,
-            "embeddings": self.embeddings,
-            "fine_tune": moves_little(self.optimizer, self.peak, steps or ASSUMED_STEPS, self.size),
             "rate": relative_rate(self.optimizer, self.peak, self.size),
         }
 
@@ -63,8 +55,8 @@ def kind_of(model: nn.Module, optimizers: Sequence[torch.optim.Optimizer], train
     )
 
 
-def moves_little(optimizer: str, rate: float, steps: int, size: float) -> bool:
-    """Whether a training can change its weights only a little, as a fine-tune does.
+def relative_rate(optimizer: str, rate: float, size: float) -> float:
+    """The share of its size by which a step can move a weight; 0 if that is unknown.
 
     Adam moves a weight by about the learning rate in a step at most. Other optimizers' rates say
     nothing of the kind.
@@ -72,19 +64,7 @@ def moves_little(optimizer: str, rate: float, steps: int, size: float) -> bool:
     Args:
         optimizer: its name in lower case.
         rate: the highest learning rate.
-        steps: of the whole training.
         size: of the weights, from `size_of_weights`.
-
-    >>> moves_little("adamw", 5e-5, 200, 0.13), moves_little("adamw", 1e-3, 200, 0.05)
-    (True, False)
-    """
-    return 0 < relative_rate(optimizer, rate, size) * steps < _LITTLE
-
-
-def relative_rate(optimizer: str, rate: float, size: float) -> float:
-    """The share of its size by which a step can move a weight; 0 if that is unknown.
-
-    The arguments are those of `moves_little`.
 
     >>> relative_rate("adamw", 0.004, 0.05), relative_rate("sgd", 0.004, 0.05)
     (0.08, 0.0)

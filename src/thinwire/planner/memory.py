@@ -5,15 +5,27 @@ from __future__ import annotations
 import contextlib
 import math
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import Any
 
 from thinwire._base.system.shell import quote
 from thinwire.cluster import Node
 from thinwire.errors import InputError
-from thinwire.planner.options import HOST_BYTES
+from thinwire.planner.rule import STATE_BYTES
 from thinwire.planner.workload import OPTIMIZERS, Workload, find_model
 from thinwire.units import format_count, format_size
+
+HOST_BYTES = {
+    "continuous": STATE_BYTES,
+    "diloco": 8,
+    "narrow diloco": 12,
+    "narrow localsgd": 8,
+    "slowmo": 8,
+    "sparseloco": 8,
+    "streaming": 9,
+}
+"""The state of methods that keep it in main memory, per trained parameter; by `state_of`."""
 
 _ON_DEVICE = {
     **dict.fromkeys(("alone", "ddp", "ssgd", "localsgd", "postlocal", "adacomm"), 0),
@@ -92,6 +104,16 @@ class Memory:
                 f"{format_size(self.device + self.buckets)}"
             )
         return text
+
+
+def state_of(method: str, settings: Mapping[str, Any]) -> str:
+    """The name by which a method's memory is looked up.
+
+    >>> state_of("localsgd", {"up": "int8"}), state_of("localsgd", {"every": 8})
+    ('narrow localsgd', 'localsgd')
+    """
+    rounded = any(settings.get(key, "none") != "none" for key in ("up", "down"))
+    return f"narrow {method}" if rounded and method in ("localsgd", "diloco") else method
 
 
 def peak_memory(job: Workload, method: str = "alone", samples: int | None = None) -> Memory:

@@ -95,10 +95,13 @@ class Prediction:
         nodes: indices of the machines in use; empty: all.
         without: names of the machines that are left out, in prose.
         split: "equal" batches, or the same sum "by_speed".
-        extra: samples that it needs for the same loss, over one machine's; None: unknown.
-        extrapolated: whether `extra` lies outside the table of losses.
-        loss_increase: percent by which its final loss is expected above DDP's; None: unknown.
-        far_from_ddp: whether that may be more than 2, so that `auto` wouldn't take it.
+        extra: the samples that it is counted with, over one machine's: 1 for exact rows and the
+            rule's, which are compared on the same samples; None for the others.
+        extrapolated: whether the training lies beyond the limits within which the rule expects
+            DDP's loss from those samples.
+        loss_increase: the most percent by which its final loss is expected above DDP's: 0 for an
+            exact row, and the rule's aim for `continuous`; None if it is unknown or the rule warns.
+        far_from_ddp: whether the rule warns that it may be more than 2.
         named: the user asked for it.
         longer_period: than the user asked for.
         memory: peak bytes on the fullest device.
@@ -174,7 +177,7 @@ class Prediction:
 
     @property
     def progress(self) -> float:
-        """Samples per second, weighed by what they are worth for the loss where that is known."""
+        """Samples per second, divided by `extra` where that is known."""
         return self.samples_per_second / (self.extra or 1.0)
 
     @property
@@ -196,6 +199,9 @@ class Prediction:
         """The step if machines or links were so many times slower."""
         spare = max(0.0, self.cover - self.communication) + (machines - 1) * self.cover
         exposed = max(0.0, self.exposed + (links - 1) * self.transfer - spare)
+        steps = self.compute + self.update
+        if self.cover > steps > 0:  # rounds grow longer first, so more steps share the wait
+            exposed *= steps / self.cover
         return machines * (self.step_time - self.exposed) + exposed
 
     def price_of(self, samples: int | None) -> float | None:

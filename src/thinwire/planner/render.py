@@ -14,6 +14,7 @@ from thinwire.planner.explain import money, percent, ratio_text, whole_time
 from thinwire.planner.pilot import Pilot
 from thinwire.planner.predict import Prediction
 from thinwire.planner.result import Plan
+from thinwire.planner.rule import TOLERANCE
 from thinwire.planner.scale import Scaled
 from thinwire.report.table import Table
 from thinwire.report.words import energy_words, size_words
@@ -65,10 +66,9 @@ def _columns(plan: Plan) -> dict[str, Callable[[Prediction], str]]:
 
 
 def _loss(row: Prediction) -> str:
-    if row.loss_increase is None:
-        return "?"
-    digits = int(row.loss_increase < 9.95)  # with a space, the table would be wider than 80
-    return f"{row.loss_increase:.{digits}f}%" + "?" * row.extrapolated
+    if row.far_from_ddp:
+        return f">{TOLERANCE:g}%?"
+    return "?" if row.loss_increase is None else f"<{row.loss_increase:g}%"
 
 
 def _legend(plan: Plan) -> Iterator[str]:
@@ -88,8 +88,8 @@ def _legend(plan: Plan) -> Iterator[str]:
         "price": "Price: of these, in the cluster file's currency.",
         "price/M": "Price: of a million samples, in the cluster file's currency.",
         "exposed": "Exposed: communication that no computing hides.",
-        "loss": "Loss: how far above DDP's it ends at equal samples, estimated from small "
-        "trainings; ? is outside of what was measured.",
+        "loss": "Loss: how far above DDP's it is expected to end, on the same samples; ? is "
+        "unknown.",
     }
     yield from filter(None, map(meanings.get, _columns(plan)))
     yield from (f"On {len(row.nodes)}: without {row.without}." for row in rows if row.without)
@@ -118,12 +118,20 @@ def plan_report(plan: Plan, *more: RenderableType) -> RenderableType:
         heading = "\nIn your script, in place of from_pretrained (docs/reference/split.md):"
         parts += [Text(heading, "bold"), unbroken(plan.line)]
     elif row and plan.line:
-        paced = row.settings.get("pace") == "speed"
-        how = ", which takes its steps from tw.rounds (docs/guides/own_loop.md)" if paced else ""
+        rounds = ", which takes its steps from tw.rounds (docs/guides/own_loop.md)"
+        how = rounds if _is_by_speed(plan, row) else ""
         parts += [Text(f"\nIn your script{how}:", "bold"), unbroken(plan.line)]
     elif row:
         parts.append(Text(f"\nRun your script unchanged, on {plan.fastest}.", "bold"))
     return Group(*parts)
+
+
+def _is_by_speed(plan: Plan, row: Prediction) -> bool:
+    """Whether the row's figures need faster machines to take more steps."""
+    if row.method == "continuous" and "pace" not in row.settings:
+        ddp = plan.predictions[1]
+        return ddp.parts["the slowest node"] > 0.05 * ddp.compute
+    return row.settings.get("pace") == "speed"
 
 
 def bullets(sections: Mapping[str, Sequence[str]]) -> RenderableType:

@@ -1,122 +1,269 @@
-"""The advice of `plan` and of `method="auto"`: the fastest way that ends near DDP's loss.
+"""The rule behind `plan` and `method="auto"`.
 
-Of the `options` that are expected to end within `TOLERANCE` of DDP's final held-out loss, those
-about as fast as the fastest remain. Among them the one that reaches a given loss first wins, but a
-lossy or more intricate method must beat a simpler one by a margin.
+    exact gradients cost little time  ->  ssgd
+    otherwise                         ->  continuous
+
+`continuous` aims at DDP's loss within `TOLERANCE`, and `Advice.warning` says when more is expected.
+This file doesn't import torch, so that a plan is printed at once.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+import math
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from statistics import harmonic_mean
+from typing import Any
 
-from thinwire.errors import InputError
-from thinwire.planner.losses import COMMAND, LONGEST_ROUND, WORST_MISS, WORST_RUN, share_alone
-from thinwire.planner.options import HOST_BYTES, TOLERANCE, Option, Situation, options_for
+from thinwire._base.advice import method_words
 from thinwire.units import format_time
 
-__all__ = [
-    "ADVISED",
-    "AS_FAST",
-    "HOST_BYTES",
-    "Advice",
-    "Option",
-    "Situation",
-    "advise",
-    "is_better",
-]
-
-ADVISED = {"ssgd": 1.0, "localsgd": 1.05, "diloco": 1.08, "streaming": 1.2, "sparseloco": 1.25}
-"""The methods that may be advised, with their margins."""
-
 AS_FAST = 1.1
-"""A step time up to this multiple of another counts as equal to it."""
+"""Exact gradients are taken if their step is at most this many times that of `continuous`."""
+
+TOLERANCE = 2.0
+"""Percent above DDP's final held-out loss that still count as near it."""
+
+# The defaults of `methods.Continuous`, which can't be imported without torch.
+MIN_STEPS = 2
+"""At most one round begins in so many steps, so that a fast link doesn't waste time on coding."""
+
+MAX_STEPS = 32
+"""The ranks wait for a round that takes more than so many steps."""
+
+FRAGMENTS = 4
+"""A round averages the model in so many fragments, one after the other."""
+
+# What a round of `continuous` costs.
+VALUE_BYTES = 0.516
+"""Four bits, and a value's share of its block's scale."""
+
+CODING_PASSES = 100
+"""Encoding, decoding and merging take as long as so many passes over the parameters."""
+
+STATE_BYTES = 6
+"""In main memory, for each parameter: the common model in float32, and a fragment's buffers."""
+
+# Beyond any of these limits, `continuous` may end more than `TOLERANCE` above DDP's loss.
+MOST_RANKS = 4
+LONGEST_ROUND = 8
+FEWEST_ROUNDS = 10
 
 _LITTLE = 1.2
 """A speed-up over one machine that is within the error of its estimate."""
 
 
 @dataclass(frozen=True, kw_only=True)
+class Situation:
+    """A training and its machines. Times are seconds.
+
+    Args:
+        step_times: forward, backward and optimizer, by machine.
+        num_params: trained parameters.
+        exchange: one all-reduce of them, with its latency.
+        latency: an all-reduce of a few bytes.
+        value_bytes: the size of a parameter.
+        optimizer: its name in lower case.
+        steps: of each machine in the whole training; None if unknown.
+        adapters: whether most of the model is frozen.
+        by_speed: whether the loop lets faster machines take more steps.
+        pass_time: in which the slowest machine reads 4 bytes for each parameter.
+        detour: the time per byte of direct sends between all machines, over the all-reduce's.
+        rate: the share of its size by which a step can move a weight; 0 if unknown.
+        hosts: a number for the host of each machine, here a rank; None: each is its own.
+        inside: the part of `exchange` that sums and spreads inside the hosts.
+        batch_factors: each machine's batch in `step_times` over an equal one, if they differ.
+    """
+
+    step_times: tuple[float, ...]
+    num_params: int
+    exchange: float
+    latency: float = 0.0
+    value_bytes: float = 4
+    optimizer: str = "adamw"
+    steps: int | None = None
+    adapters: bool = False
+    by_speed: bool = True
+    pass_time: float = 0.0
+    detour: float = 1.0
+    rate: float = 0.0
+    hosts: tuple[int, ...] | None = None
+    inside: float = 0.0
+    batch_factors: tuple[float, ...] = ()
+
+    @property
+    def num_hosts(self) -> int:
+        """The ends of the slow links. Ranks that all share one host count as hosts."""
+        count = len(set(self.hosts or ()))
+        return count if count > 1 else len(self.step_times)
+
+    @property
+    def equal_batch_times(self) -> tuple[float, ...]:
+        """The step times if all batches were equal: a short step may only have a small batch."""
+        factors = self.batch_factors or (1.0,) * len(self.step_times)
+        return tuple(time / factor for time, factor in zip(self.step_times, factors, strict=True))
+
+
+@dataclass(frozen=True, kw_only=True)
+class Option:
+    """A way to train. Seconds and bytes are those of a worker's mean step.
+
+    Args:
+        method: its name.
+        settings: those that differ from a bare name's.
+        machines: the number of machines that it uses.
+        compute: includes waiting for the slowest machine.
+        codec: compressing and merging.
+        communication: on the wire.
+        latency: the part of `communication` that no faster link would save.
+        waiting: the part of `communication` that no computation hides.
+        sent: bytes.
+        every: the steps of a round.
+    """
+
+    method: str
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    machines: int
+    compute: float
+    codec: float = 0.0
+    communication: float = 0.0
+    latency: float = 0.0
+    waiting: float = 0.0
+    sent: float = 0.0
+    every: float = 1.0
+
+    @property
+    def step_time(self) -> float:
+        """Seconds."""
+        return self.compute + self.codec + self.waiting
+
+    @property
+    def batch_time(self) -> float:
+        """Seconds for each batch that one of its machines trains on."""
+        return self.step_time / self.machines
+
+    @property
+    def host_bytes(self) -> int:
+        """The method's state in main memory, for each parameter."""
+        return STATE_BYTES if self.method == "continuous" else 0
+
+    @property
+    def arguments(self) -> str:
+        """As `tw.distribute` and the callbacks take it; in a script with `--method`, that flag."""
+        return method_words(self.method, **self.settings)
+
+
+def advise(situation: Situation, allowed: Callable[[Option], bool] = lambda _: True) -> Advice:
+    """Exact gradients where they cost little time, and `continuous` otherwise.
+
+    Args:
+        situation: the training and its machines.
+        allowed: whether an option can run, for example in memory. If neither can, the advice is
+            `ssgd`.
+
+    >>> fast = Situation(step_times=(0.5, 0.5), num_params=600_000, exchange=0.02)
+    >>> slow = Situation(step_times=(0.5, 0.5), num_params=600_000, exchange=2.0)
+    >>> advise(fast).best.method, advise(slow).best.method
+    ('ssgd', 'continuous')
+    """
+    if len(situation.step_times) == 1:
+        alone = Option(method="alone", machines=1, compute=situation.step_times[0])
+        return Advice(situation=situation, best=alone)
+    exact = _exact(situation)
+    continuous = _continuous(situation)
+    if not allowed(continuous):
+        return Advice(situation=situation, best=exact)
+    if allowed(exact) and exact.step_time <= AS_FAST * continuous.step_time:
+        return Advice(situation=situation, best=exact, other=continuous)
+    return Advice(situation=situation, best=continuous, other=exact)
+
+
+def _exact(situation: Situation) -> Option:
+    """Each step waits for the slowest machine, and then for the exchange."""
+    return Option(
+        method="ssgd",
+        machines=len(situation.step_times),
+        compute=max(situation.step_times),
+        communication=situation.exchange,
+        latency=situation.latency,
+        waiting=situation.exchange,
+        sent=_sent(situation, situation.value_bytes),
+    )
+
+
+def _continuous(situation: Situation) -> Option:
+    """Rounds run beside the steps. They get longer on a slower link, up to `MAX_STEPS`."""
+    times = situation.step_times
+    compute = harmonic_mean(times) if situation.by_speed else max(times)
+
+    # A small all-reduce goes up and down a tree. A fragment is scattered and gathered by direct
+    # sends, and two hosts simply swap it.
+    one_way = situation.latency / (2 * math.floor(math.log2(situation.num_hosts)))
+    latency = FRAGMENTS * one_way * (1 if situation.num_hosts == 2 else 2)
+    between_hosts = max(situation.exchange - situation.latency - situation.inside, 0.0)
+    transfer = between_hosts * situation.detour * VALUE_BYTES / situation.value_bytes
+    round_time = latency + transfer + situation.inside
+
+    every = min(max(round_time / compute, MIN_STEPS), MAX_STEPS)
+    return Option(
+        method="continuous",
+        machines=len(times),
+        compute=compute,
+        codec=CODING_PASSES * situation.pass_time / every,
+        communication=round_time / every,
+        latency=latency / every,
+        waiting=max(round_time / MAX_STEPS - compute, 0.0),
+        sent=_sent(situation, VALUE_BYTES) / every,
+        every=every,
+    )
+
+
+def _sent(situation: Situation, value_bytes: float) -> float:
+    """A rank's mean bytes in one sum, if a value takes `value_bytes` between the hosts."""
+    ranks = len(situation.step_times)
+    between_hosts = (situation.num_hosts - 1) * value_bytes
+    inside_hosts = (ranks - situation.num_hosts) * situation.value_bytes
+    return 2 * (between_hosts + inside_hosts) * situation.num_params / ranks
+
+
+@dataclass(frozen=True, kw_only=True)
 class Advice:
-    """What to do in a situation.
+    """What to do in a situation, and the sentences that tell it.
 
     Args:
         situation: as asked.
-        options: the best setting of each method on all machines, the advised one first. Where a
-            method has no setting near DDP's loss, it is the one that reaches a loss first.
-        alone: the fastest machine by itself.
-        one_machine: whether that is allowed, and reaches a loss sooner.
-        soonest: the option that reaches a loss first, however far from DDP's it ends.
+        best: the advised way on all machines.
+        other: the way that the rule has compared it with, if any.
     """
 
     situation: Situation
-    options: tuple[Option, ...]
-    alone: Option
-    one_machine: bool
-    soonest: Option | None = None
+    best: Option
+    other: Option | None = None
 
     @property
-    def best(self) -> Option:
-        """The advised way on all machines."""
-        return self.options[0]
+    def one_machine(self) -> bool:
+        """Whether the fastest machine alone would train on the same samples as soon."""
+        return min(self.situation.equal_batch_times) <= self.best.batch_time
 
     @property
-    def speedup(self) -> float:
-        """One machine's estimated time to a loss over that of `best`."""
-        return self.alone.cost / self.best.cost
-
-    @property
-    def why(self) -> str:
-        """The reason, as a clause."""
-        times, best = self.situation.step_times, self.best
-        if len(times) == 1:
-            return "there is one machine"
-        step = format_time(max(times))
-        if max(times) > 1.1 * min(times):
-            step = f"{format_time(min(times))} to {step}"
-        waiting = (best.communication - best.hidden) / best.step_time
-        return (
-            f"a step takes {step} and a full exchange {format_time(self.situation.exchange)}; "
-            f"this way the link takes {100 * waiting:.0f} % of the time"
-        )
-
-    @property
-    def unmeasured(self) -> str:
-        """What sets the advised way apart from all that was measured; "" if nothing does."""
-        at, best = self.situation, self.best
-        reasons = (
-            (at.optimizer not in ("sgd", "adam", "adamw"), f"the optimizer {at.optimizer}"),
-            (best.every > LONGEST_ROUND, f"rounds of {best.every} steps"),
-            (best.machines > 2 * at.tables[0].machines, f"{best.machines} machines"),
-        )
-        return next((what for outside, what in reasons if outside and best.family), "")
-
-    @property
-    def loss(self) -> str:
-        """The expected price in loss, as a sentence."""
+    def warning(self) -> str:
+        """A sentence if the loss may end more than `TOLERANCE` above DDP's; otherwise ""."""
         best = self.best
-        if not best.family:
-            if best.narrow:
-                return "It rounds the gradients to 16 bits, and should end at DDP's loss."
-            return "It is exact: it learns as DDP does."
-        text = (
-            f"Expect a final loss {best.price:.1f} to {best.price + WORST_MISS:.1f} % above DDP's, "
-            f"or a lower one, judged by small trainings; one short run ended {WORST_RUN} % above"
-        )
-        if self.unmeasured:
-            return f"{text}; nothing was measured with {self.unmeasured}."
-        return f"{text} ({COMMAND})."
-
-    @property
-    def faster(self) -> str:
-        """A sentence on what a higher price in loss would buy; "" if that is little."""
-        best, other = self.best, self.soonest or self.best
-        gain = best.step_time / other.step_time
-        if other.near_ddp or gain < 1.5 or other.cost * _LITTLE > min(best.cost, self.alone.cost):
+        steps = self.situation.steps
+        if best.method != "continuous":
+            return ""
+        if best.machines > MOST_RANKS:
+            cause = f"With more than {MOST_RANKS} ranks"
+        elif best.every > LONGEST_ROUND:
+            cause = f"With about {math.ceil(best.every)} steps between two averages"
+        elif steps and steps < FEWEST_ROUNDS * best.every:
+            cause = f"With fewer than {FEWEST_ROUNDS} averages in the whole training"
+        else:
             return ""
         return (
-            f"{other.arguments} would be {gain:.1f} times as fast, but may end more than "
-            f"{TOLERANCE:g} % above DDP's loss: {other.price:.1f} % are expected."
+            f"{cause}, the loss may end more than {TOLERANCE:g} % above DDP's: use "
+            f"{method_words('ssgd')} or {method_words('lags')} if the loss matters more than time."
         )
 
     @property
@@ -124,112 +271,52 @@ class Advice:
         """What `auto` prints."""
         return self.announce("auto chose")
 
-    def announce(self, opening: str, fastest: str = "", by_table: bool = True) -> str:
-        """The advised way with its reason and its price.
+    def announce(self, opening: str, fastest: str = "") -> str:
+        """The advised way with its reason, and any warnings.
 
         Args:
             opening: the words before the way.
             fastest: what the fastest machine is called, if not by its rank.
-            by_table: whether the table of losses still holds for this training.
         """
-        best = self.best
-        loss = self.loss.replace(f" ({COMMAND})", "") if best.family or best.narrow else ""
-        loss, faster = (loss, self.faster) if by_table else ("", "")
-        told = f"{opening} {best.arguments}: {self.why}.", loss, self._fewer(fastest), faster
-        return " ".join(filter(None, told))
+        choice = f"{opening} {self.best.arguments}: {self._reason()}."
+        return " ".join(filter(None, [choice, self.warning, self._fewer(fastest)]))
+
+    def _reason(self) -> str:
+        times = self.situation.step_times
+        if len(times) == 1:
+            return "there is one machine"
+        step = format_time(max(times))
+        if max(times) > AS_FAST * min(times):
+            step = f"{format_time(min(times))} to {step}"
+        return (
+            f"a step takes {step} and a full exchange {format_time(self.situation.exchange)}; "
+            f"this way the link takes {100 * self.best.waiting / self.best.step_time:.0f} % of the "
+            "time"
+        )
 
     def _fewer(self, fastest: str) -> str:
         """A sentence if one machine, or one host with its ranks, is about as fast by the clock."""
-        at, best, alone = self.situation, self.best, self.alone
-        if at.batch_factors:  # a short step may only be that of a small batch
-            pairs = zip(at.step_times, at.batch_factors, strict=True)
-            at = replace(at, step_times=tuple(seconds / factor for seconds, factor in pairs))
-            alone = replace(alone, compute=min(at.step_times))
-        rank = at.step_times.index(min(at.step_times))
-        if at.hosts and max(at.ranks_of_hosts) > 1:
-            ways = {at.hosts.index(host): _one_host(at, host) for host in at.hosts}
-            rank, alone = min(ways.items(), key=lambda pair: pair[1].step_time / pair[1].machines)
-        gain = (best.machines / best.step_time) / (alone.machines / alone.step_time)
-        if best.machines == 1 or gain > _LITTLE:
+        if self.best.machines == 1:
             return ""
-        verdict = "would be faster" if gain < 1 else "would be almost as fast"
+        batch_times = _batch_times_alone(self.situation)
+        rank = min(batch_times, key=batch_times.__getitem__)
+        speedup = batch_times[rank] / self.best.batch_time
+        if speedup > _LITTLE:
+            return ""
+        verdict = "would be faster" if speedup < 1 else "would be almost as fast"
         machine = fastest or f"that of rank {rank}"
         return f"One machine {verdict} on the same samples: try {machine} alone."
 
 
-def advise(situation: Situation, allowed: Callable[[Option], bool] = lambda _: True) -> Advice:
-    """The advice among the options that are allowed, such as those that fit in memory.
-
-    Raises:
-        InputError: none is.
-
-    >>> fast = Situation(step_times=(0.5, 0.5), num_params=600_000, exchange=0.02)
-    >>> advise(fast).best.arguments
-    'method="ssgd"'
-    """
-    times = situation.step_times
-    extra = share_alone(situation.tables, len(times))
-    alone = Option(method="alone", machines=1, compute=min(times), extra=extra)
-    found = [each for each in options_for(situation) if allowed(each)] if len(times) > 1 else []
-    if not (found or allowed(alone)):
-        raise InputError(f"no method can be advised: none of alone, {', '.join(ADVISED)} fits")
-    options = _by_method(found) if found else (alone,)
-    return Advice(
-        situation=situation,
-        options=options,
-        alone=alone,
-        one_machine=alone.cost <= options[0].cost and allowed(alone),
-        soonest=min(found, key=_with_margin, default=None),
-    )
-
-
-def is_better(advised: Option, current: Option | None) -> bool:
-    """Whether a training under way should change to the advised way. Each reason has a margin, so
-    that noise in the measured times doesn't change it back and forth.
-
-    Args:
-        advised: by `advise`.
-        current: the way at work, in the same situation; None if it is no candidate there.
-    """
-    if current is None or current.risk > max(TOLERANCE, AS_FAST * advised.risk):
-        return True
-    return current.step_time > 1.05 * advised.step_time or current.price > advised.price + 0.3
-
-
-def _by_method(options: Sequence[Option]) -> tuple[Option, ...]:
-    """The best of all, then the best of each other method."""
-    limit = min(each.risk for each in options)
-    # Where exact steps aren't allowed, nothing may be near DDP's loss; then about the nearest.
-    limit = TOLERANCE if limit <= TOLERANCE else AS_FAST * limit
-    best, others = _fastest([each for each in options if each.risk <= limit]), []
-    for method in ADVISED:
-        own = [each for each in options if each.method == method != best.method]
-        if own:
-            near = [each for each in own if each.risk <= limit]
-            others.append(_fastest(near) if near else min(own, key=_with_margin))
-    return best, *sorted(others, key=_with_margin)
-
-
-def _fastest(options: Sequence[Option]) -> Option:
-    fastest = min(each.step_time for each in options)
-    quick = [each for each in options if each.step_time <= AS_FAST * fastest]
-    if any("site_every" in each.settings for each in quick):  # these spare the slow link
-        quick = [each for each in quick if "site_every" in each.settings or not each.family]
-    return min(quick, key=_with_margin)
-
-
-def _with_margin(option: Option) -> float:
-    paced = 1.1 if "pace" in option.settings else 1.0
-    return option.cost * ADVISED[option.method] * paced * (1.02 if option.narrow else 1.0)
-
-
-def _one_host(at: Situation, host: int) -> Option:
-    """Exact steps on the ranks of one host."""
-    times = [time for time, own in zip(at.step_times, at.hosts or (), strict=True) if own == host]
-    return Option(
-        method="ssgd",
-        machines=len(times),
-        compute=max(times),
-        communication=at.inside if len(times) > 1 else 0.0,
-        extra=share_alone(at.tables, len(at.step_times) / len(times)),
-    )
+def _batch_times_alone(situation: Situation) -> dict[int, float]:
+    """`Option.batch_time` of each host by itself, with exact gradients; by its first rank."""
+    times = situation.equal_batch_times
+    hosts = situation.hosts or ()
+    if situation.num_hosts == len(times):
+        return dict(enumerate(times))
+    batch_times = {}
+    for host, num_ranks in Counter(hosts).items():
+        slowest = max(time for time, own in zip(times, hosts, strict=True) if own == host)
+        exchange = situation.inside if num_ranks > 1 else 0.0
+        batch_times[hosts.index(host)] = (slowest + exchange) / num_ranks
+    return batch_times

@@ -1,7 +1,7 @@
-"""`auto` on a server: the planner's rule chooses among the rounds that a server can run.
+"""`auto` on a server: the rounds of a bare `diloco`, made longer until the link costs little.
 
-Each commit tells a worker's step time and the time of its last exchange. So the rule is asked again
-when workers come or go, and when those times have changed.
+Each commit tells a worker's step time and the time of its last exchange. So the server chooses
+again when workers come or go, and when those times have changed.
 """
 
 from __future__ import annotations
@@ -9,13 +9,13 @@ from __future__ import annotations
 import statistics
 from collections import deque
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
-from thinwire.loop.interface import times_differ
+from thinwire.methods import DiLoCo
+from thinwire.methods._fitting import RULES, Facts
 from thinwire.methods.serving import Center, Rule
-from thinwire.planner.options import options_for
-from thinwire.planner.rule import AS_FAST, Option, Situation, advise, is_better
+from thinwire.planner.rule import TOLERANCE, Advice, Option, Situation
 from thinwire.serve.protocol import ENDLESS
 from thinwire.serve.rounds import MEAN, Rounds, RoundsRule
 
@@ -27,6 +27,21 @@ _FIRST = {"every": 8}
 
 _STORED_WITHOUT_CHOICE = {"every": 20, "stretch": 10.0}
 """The rounds of a folder whose server didn't ask the rule."""
+
+_LITTLE = 0.1
+"""The time that a round may lose, as a share of the time of its steps."""
+
+_FEWEST_ROUNDS = 10
+"""Longer rounds must leave so many in the training, or the outer momentum would overshoot."""
+
+_LONGEST_ROUND = 512
+"""About the steps of DiLoCo's published rounds."""
+
+_SAFE_ROUND = 20
+"""The most steps that a bare `diloco` gives a round. Longer rounds get a warning."""
+
+_CHANGED = 1.15
+"""The factor by which a time must change for another choice, so that noise makes none."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -87,19 +102,14 @@ class _Chooser:
         trips = [statistics.median_low(trip for _, trip in each) for each in timed]
         # A worker that has just come counts as one of the usual speed.
         steps += [statistics.median(steps)] * (len(workers) - len(steps))
-        at = self._situation(sorted(steps), max(trips), length)
-        if self._asked is not None and _alike(at, self._asked):
+        situation = self._situation(sorted(steps), max(trips), length)
+        if self._asked is not None and _alike(situation, self._asked):
             return
-        self._asked = at
-        if len(steps) == 1:
-            self._choose_for_one(at)
-            return
-        advice = advise(at, self._allowed)
-        if advice.best.family and is_better(advice.best, self._current(at)):
-            before, self.settings = self.settings, _settings_of(advice.best)
-            if self.settings != before:
-                opening = f"for {len(steps)} workers auto chose"
-                self._center.note(advice.announce(opening, "the fastest"))
+        self._asked = situation
+        rounds = _rounds_for(situation, self._method.chooses_bits)
+        if rounds.settings != self.settings and len(steps) > 1:
+            self._center.note(_announcement(situation, rounds))
+        self.settings = dict(rounds.settings)
 
     def _situation(self, times: list[float], trip: float, length: float) -> Situation:
         params_P = self._center.params
@@ -108,30 +118,9 @@ class _Chooser:
             num_params=len(params_P),
             value_bytes=params_P.element_size(),
             exchange=max(trip, 1e-9),
-            varying=True,
+            by_speed=self._method.pace == "speed",
             **self._kind.fields(max(int(length) // len(times), 1) if length < ENDLESS else None),
         )
-
-    def _allowed(self, option: Option) -> bool:
-        forms = ("none", "int8") if self._method.chooses_bits else ("none",)
-        return option.method == "alone" or (
-            option.method in ("localsgd", "diloco")
-            and option.settings.get("pace", "equal") == self._method.pace
-            and option.settings.get("up", "none") in forms
-            and ("lr_scale" not in option.settings or bool(self._kind.peak))
-        )
-
-    def _current(self, at: Situation) -> Option | None:
-        options = filter(self._allowed, options_for(at, [self.settings["every"]]))
-        return next((each for each in options if _settings_of(each) == self.settings), None)
-
-    def _choose_for_one(self, at: Situation) -> None:
-        """One worker's rounds change nothing that it learns, so they only must spare the link."""
-        pair = replace(at, step_times=at.step_times * 2, optimizer="sgd", adapters=False)
-        if options := list(filter(self._allowed, options_for(pair))):
-            fastest = min(each.step_time for each in options)
-            quick = (each for each in options if each.step_time <= AS_FAST * fastest)
-            self.settings = _settings_of(next(quick))
 
     def state_dict(self) -> dict[str, Any]:
         return {"settings": self.settings, "choosing": self._choosing}
@@ -143,10 +132,53 @@ class _Chooser:
         self.settings, self._choosing = dict(state["settings"]), state["choosing"]
 
 
-def _settings_of(option: Option) -> dict[str, Any]:
-    return MEAN | {key: value for key, value in option.settings.items() if key != "pace"}
+def _rounds_for(situation: Situation, chooses_bits: bool) -> Option:
+    """The shortest rounds that lose little time, as far as the training's length allows."""
+    times = situation.step_times
+    facts = Facts(ranks=len(times), steps=situation.steps or 0, rate=situation.rate)
+    bare = RULES[DiLoCo](facts)
+    # One worker's rounds change nothing that it learns, so they only must spare the link.
+    settings = dict(MEAN)
+    if len(times) > 1:
+        settings |= {key: bare[key] for key in (*MEAN, "lr_scale") if key in bare}
+
+    every = bare["every"]
+    step = statistics.harmonic_mean(times) if situation.by_speed else max(times)
+    exchange = situation.exchange
+    if chooses_bits and exchange > _LITTLE * every * step:
+        settings |= {"up": "int8", "down": "int8"}
+        exchange /= situation.value_bytes
+
+    # A round that ends by the clock also waits up to half a step for the slowest worker.
+    late = max(times) / 2 if situation.by_speed and len(times) > 1 else 0.0
+    longest = _LONGEST_ROUND
+    if situation.steps:
+        longest = min(longest, situation.steps // _FEWEST_ROUNDS)
+    while exchange + late > _LITTLE * every * step and 2 * every <= longest:
+        every *= 2
+    return Option(
+        method="diloco",
+        settings={"every": every, **settings},
+        machines=len(times),
+        compute=step + late / every,
+        waiting=exchange / every,
+        every=every,
+    )
+
+
+def _announcement(situation: Situation, rounds: Option) -> str:
+    opening = f"for {rounds.machines} workers auto chose"
+    text = Advice(situation=situation, best=rounds).announce(opening, "the fastest")
+    if rounds.every <= _SAFE_ROUND:
+        return text
+    return (
+        f"{text} With such long rounds, the loss may end more than {TOLERANCE:g} % above DDP's: "
+        "give a smaller `every` if the loss matters more than time."
+    )
 
 
 def _alike(now: Situation, then: Situation) -> bool:
-    measured = (now.exchange, *now.step_times)
-    return now.steps == then.steps and not times_differ(measured, (then.exchange, *then.step_times))
+    if now.steps != then.steps or len(now.step_times) != len(then.step_times):
+        return False
+    pairs = zip((now.exchange, *now.step_times), (then.exchange, *then.step_times), strict=True)
+    return all(1 / _CHANGED < new / old < _CHANGED for new, old in pairs)
