@@ -14,22 +14,15 @@ STEP_TIME, STEPS = 0.5, 10_000
 MACHINES = (2, 4, 16)
 PARAMETERS = {"1B": 10**9, "100M": 10**8, "10M": 10**7, "1M": 10**6}
 LINKS = {"10 Mbit/s": 1.25e6, "100 Mbit/s": 1.25e7, "1 Gbit/s": 1.25e8, "10 Gbit/s": 1.25e9}
-COLOURS = {
-    "alone": "#e4e4e4",
-    "ssgd": "#a5cdf0",
-    "localsgd": "#c9ead9",
-    "diloco": "#ddd0f0",
-    "streaming": "#fde3ad",
-    "sparseloco": "#f8c18d",
-}
+COLOURS = {"alone": "#e4e4e4", "ssgd": "#a5cdf0", "continuous": "#c9ead9", "warned": "#fde3ad"}
 WIDTH, HEIGHT = 960, 400
 LEFT, TOP, CELL_WIDTH, CELL_HEIGHT, GAP = 80, 92, 70, 62, 14
 
 
 def chart() -> str:
     """The whole SVG, on white so that it can be read on a dark page."""
-    title = "The fastest method near DDP's loss, and its estimated speed-up over one machine"
-    given = f"{STEPS:,} steps of {STEP_TIME} s with AdamW. Losses were measured on small models."
+    title = "The method that auto takes, and its speed-up over one machine on the same samples"
+    given = f"{STEPS:,} steps of {STEP_TIME} s. Orange: the loss may end over 2 % above DDP's."
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" '
         'font-family="Helvetica, Arial, sans-serif" text-anchor="middle" fill="#1c1c1c">',
@@ -56,18 +49,18 @@ def _panel(left: int, machines: int) -> Iterator[str]:
         for row, params in enumerate(PARAMETERS.values()):
             workload = make_workload(params=params, step_time=STEP_TIME)
             advice = advice_for(workload, cluster, "adamw", STEPS)
-            best = advice.alone if advice.one_machine else advice.best
-            y, choice = TOP + row * CELL_HEIGHT, best.method
+            speedup = max(STEP_TIME / advice.best.batch_time, 1)
+            choice = "alone" if advice.one_machine else advice.best.method
+            warned = choice == "continuous" and advice.warning
+            y = TOP + row * CELL_HEIGHT
             yield (
                 f'<rect x="{x + 1}" y="{y + 1}" width="{CELL_WIDTH - 2}" '
-                f'height="{CELL_HEIGHT - 2}" rx="3" fill="{COLOURS[choice]}"/>'
+                f'height="{CELL_HEIGHT - 2}" rx="3" fill="{COLOURS["warned" if warned else choice]}"/>'
             )
             yield _text(middle, y + 17, "1 machine" if choice == "alone" else choice, 11)
-            yield _text(middle, y + 37, f"{max(advice.speedup, 1):.1f}×", 17, "bold")
-            if best.every > 1:
-                yield _text(middle, y + 53, f"every {best.every}", 10)
-            elif best.narrow:
-                yield _text(middle, y + 53, "in 16 bits", 10)
+            yield _text(middle, y + 37, f"{speedup:.1f}×", 17, "bold")
+            if warned:
+                yield _text(middle, y + 53, "higher loss?", 10)
 
 
 def _text(x: float, y: float, text: str, size: int = 12, weight: str = "normal") -> str:

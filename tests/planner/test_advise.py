@@ -34,12 +34,13 @@ def test_the_line_to_paste_is_what_the_rule_chooses(switch, rate):
     assert found[found.choice].step_time == pytest.approx(best.step_time)
 
 
-def test_a_longer_training_is_advised_where_no_way_near_ddp_beats_one_machine(switch):
-    found = plan(JOB, switch(1, 1, 1, 1, rate=1e6))
+def test_a_plan_warns_where_the_rule_does(switch):
+    found = plan(JOB, switch(1, 1, 1, 1, rate=5e5))
+    warning = advice_for(JOB, delivered(switch(1, 1, 1, 1, rate=5e5))).warning
+    assert (found.choice, found.chosen.loss_increase) == ("continuous", None)
     assert found.chosen.far_from_ddp
-    assert found.chosen.progress > found["alone"].progress
-    longer = 100 * (found.chosen.extra / found["ddp"].extra - 1)
-    assert f"To end at DDP's loss, train {longer:.0f} % longer." in found.verdict
+    assert found.warnings[0] == warning
+    assert "may end more than 2 % above DDP's loss" in found.verdict
 
 
 def test_sparse_gradients_are_shown_and_not_advised():
@@ -49,11 +50,21 @@ def test_sparse_gradients_are_shown_and_not_advised():
     assert found.choice not in ("topk", "gtopk")
 
 
-def test_the_verdict_of_a_lossy_method_counts_its_extra_samples():
-    found = plan(make_workload("gpt2", batch=4), quick_cluster(4, 12.5e6)[0])
-    gain = found.chosen.progress / found["alone"].progress
-    assert 1 < gain < found.chosen.speedup_alone
-    assert f"it learns {gain:.1f}× faster than one machine" in found.verdict
+def test_a_plan_states_the_aim_for_the_loss(switch):
+    found = plan(JOB, switch(1, 1, 1, 1))
+    assert (found.choice, found.chosen.far_from_ddp) == ("continuous", False)
+    assert [found[name].loss_increase for name in ("continuous", "ddp", "topk")] == [2, 0, None]
+    assert "aims at DDP's loss within 2 %" in found.verdict
+
+
+def test_equal_steps_are_in_the_line_if_they_were_asked_for(switch):
+    found = plan(JOB, switch(1, 1, 1.2), Settings(local_steps="equal"))
+    assert found.line.endswith('method="continuous", pace="equal")')
+
+
+def test_a_second_machine_that_gains_little_is_not_advised(switch):
+    assert plan(JOB, switch(1, 19)).choice == "alone"
+    assert plan(JOB, switch(1, 5)).choice == "continuous"
 
 
 def test_a_hopeless_link_leaves_one_machine(switch):
@@ -124,6 +135,18 @@ def test_the_range_is_the_step_at_the_full_and_at_half_the_rate(switch, rate):
     ]
     for row in plan(JOB, switch(1, 1, rate=rate), methods=()).predictions[:6]:
         assert row.step_range == pytest.approx([end[row.label].step_time for end in ends])
+
+
+@pytest.mark.parametrize("rate", [1e5, 3e5])  # the ranks wait; they do only at half the rate
+def test_the_range_of_continuous_counts_that_its_rounds_grow_first(switch, rate):
+    job = replace(JOB, num_params=2_500_000)
+    ends = [
+        plan(job, replace(switch(1, 1, rate=r), measured_links=True))["continuous"].step_time
+        for r in (rate, rate / 2)
+    ]
+    step_range = plan(job, switch(1, 1, rate=rate))["continuous"].step_range
+    assert step_range == pytest.approx(ends, rel=1e-3)
+    assert ends[1] > 1.2 * ends[0]
 
 
 def test_steps_that_others_measured_on_four_gpus_lie_in_the_range():

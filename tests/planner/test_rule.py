@@ -2,279 +2,163 @@
 
 from __future__ import annotations
 
-import random
-import re
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 import torch
 from torch import nn
 
 from thinwire.cluster import Cluster, Node, Site
-from thinwire.compress.cost import ROUND_PASSES
-from thinwire.loop.shared import _mean
-from thinwire.methods import Auto, build_method
-from thinwire.methods.harm import Cautions
-from thinwire.planner import make_workload, options, plan, quick_cluster
+from thinwire.methods import Auto
+from thinwire.planner import make_workload, plan, quick_cluster
 from thinwire.planner.advise import situation_of
 from thinwire.planner.kinds import mostly_embeddings, peak_rate, size_of_weights
-from thinwire.planner.losses import WORST_MISS
-from thinwire.planner.options import options_for
-from thinwire.planner.rule import Situation, advise
+from thinwire.planner.rule import (
+    AS_FAST,
+    CODING_PASSES,
+    FEWEST_ROUNDS,
+    FRAGMENTS,
+    LONGEST_ROUND,
+    MAX_STEPS,
+    MIN_STEPS,
+    MOST_RANKS,
+    VALUE_BYTES,
+    Situation,
+    advise,
+)
 from thinwire.report import Note
 from thinwire.run.experiment import Job, resolve_auto, run_virtual
-from thinwire.run.settings import TrainSettings, WireSettings
+from thinwire.run.settings import TrainSettings
 from thinwire.tasks import Digits
 
-LORA = Situation(step_times=(0.55, 0.55), num_params=600_000, exchange=1, steps=160, adapters=True)
-SCRATCH = Situation(step_times=(1.0, 1.0), num_params=10**6, exchange=20, steps=400)
+PAIR = Situation(step_times=(1.0, 1.0), num_params=10**6, exchange=20, steps=1000)
 
 
-def situations(count):
-    draw = random.Random(0)
-    for _ in range(count):
-        size, exchange = draw.choice([2, 2, 3, 4, 9]), 10 ** draw.uniform(-3, 4)
-        yield Situation(
-            step_times=tuple(draw.uniform(1, 3) for _ in range(size)),
-            num_params=10 ** draw.randint(0, 9),
-            exchange=exchange,
-            optimizer=draw.choice(["sgd", "adamw", "muon"]),
-            steps=int(10 ** draw.uniform(0, draw.choice([2, 5]))),
-            hosts=draw.choice([None, tuple(rank // 2 * 2 for rank in range(size))]),
-            inside=exchange * draw.uniform(0, 0.1),
-            **{key: draw.random() < 0.3 for key in ("adapters", "fine_tune", "embeddings")},
-            by_speed=draw.random() < 0.5,
-            rate=draw.choice([0.0, 0.02, 0.3]),
-        )
+def with_rounds_of(length, **fields):
+    """`PAIR` on a link on which a round takes as long as so many steps."""
+    return replace(PAIR, exchange=length * 4 / VALUE_BYTES, **fields)
 
 
-@pytest.mark.filterwarnings("error")
-def test_no_candidate_is_too_short_or_too_sparse_for_the_cautions():
-    methods = set()
-    for at in situations(120):
-        for option in options_for(at):
-            method = build_method(option.method, option.settings)
-            Cautions(method, 0, len(at.step_times)).length(at.steps)
-            assert at.by_speed or not method.paced
-            methods.add(option.method)
-    assert methods == {"ssgd", "localsgd", "diloco", "streaming", "sparseloco"}
+def test_exact_gradients_are_taken_while_they_cost_little():
+    cheap = advise(replace(PAIR, exchange=0.99 * (AS_FAST - 1))).best
+    dear = advise(replace(PAIR, exchange=1.01 * (AS_FAST - 1))).best
+    assert cheap.arguments == 'method="ssgd"'
+    assert cheap.step_time == pytest.approx(AS_FAST, rel=0.01)
+    assert dear.arguments == 'method="continuous"'
+    assert dear.step_time == 1
 
 
-def test_the_advice_is_about_the_fastest_of_those_that_are_allowed_and_near_ddp():
-    for at, room in zip(situations(60), [0, 8, 12] * 20, strict=True):
-        best = advise(at, lambda each, room=room: each.host_bytes <= room).best
-        able = [each for each in options_for(at) if each.near_ddp and each.host_bytes <= room]
-        assert best in able
-        assert best.price <= 2
-        assert best.step_time <= 1.1 * min(each.step_time for each in able)
+def test_exact_gradients_are_taken_where_coding_would_take_as_long_as_they_do():
+    slow_memory = replace(PAIR, exchange=1.0, pass_time=MIN_STEPS / CODING_PASSES)
+    assert advise(slow_memory).best.method == "ssgd"
+    assert advise(replace(slow_memory, pass_time=0.0)).best.method == "continuous"
 
 
-def test_the_ends_are_exact_training_and_one_machine():
-    assert advise(replace(LORA, exchange=0.02)).best.arguments == 'method="ssgd"'
-    assert advise(replace(LORA, exchange=1e5)).one_machine
+def test_uneven_machines_reach_their_joint_speed_only_where_the_loop_allows_it():
+    uneven = replace(PAIR, step_times=(1.0, 3.0), exchange=0.01)
+    best = advise(uneven).best
+    assert best.method == "continuous"
+    assert 1 / best.batch_time == pytest.approx(1 + 1 / 3)
+    assert advise(replace(uneven, by_speed=False)).best.method == "ssgd"
+    assert advise(replace(uneven, by_speed=False, exchange=20)).best.step_time == 3
 
 
-@pytest.mark.parametrize("steps", [80, 160])
-def test_a_short_fine_tune_of_adapters_takes_local_steps_by_speed(steps):
-    at = replace(LORA, step_times=(0.5, 1.0), latency=0.1, steps=steps)
-    best = advise(at).best
-    assert (best.method, best.settings["pace"]) == ("localsgd", "speed")
-    assert best.step_time < 1.1 * 2 / 3
+def test_an_option_that_is_not_allowed_is_not_advised():
+    assert advise(PAIR, lambda option: option.host_bytes == 0).best.method == "ssgd"
+    assert advise(PAIR, lambda option: False).best.method == "ssgd"
+    fast = replace(PAIR, exchange=0.01)
+    assert advise(fast, lambda option: option.method != "ssgd").best.method == "continuous"
 
 
-@pytest.mark.parametrize("steps", [60, 100, 1000])
-def test_a_full_fine_tune_keeps_two_machines_busy(steps):
-    at = Situation(step_times=(1.5, 1.5), num_params=82_000_000, exchange=28, pass_time=0.02)
-    advice = advise(replace(at, steps=steps, fine_tune=True))
-    assert advice.best.step_time < 1.3 * 1.5
-    assert not advice.one_machine
+def test_one_machine_trains_alone():
+    advice = advise(replace(PAIR, step_times=(1.0,)))
+    assert advice.announcement == 'auto chose method="alone": there is one machine.'
 
 
-def test_a_short_training_gets_neither_sparse_rounds_nor_longer_ones_than_were_measured():
-    best = advise(replace(SCRATCH, exchange=400)).best
-    assert (best.method, best.every) == ("streaming", 32)
+def test_ranks_wait_only_for_rounds_beyond_the_bound():
+    assert advise(with_rounds_of(MAX_STEPS)).best.step_time == pytest.approx(1)
+    best = advise(with_rounds_of(3 * MAX_STEPS)).best
+    assert (best.every, best.waiting, best.step_time) == pytest.approx((MAX_STEPS, 2, 3))
 
 
-def test_streaming_waits_longer_for_a_fragment_only_where_that_hides_more_of_the_link():
-    def streaming(exchange):
-        options = options_for(replace(SCRATCH, step_times=(1.0, 1.0), exchange=exchange), [32])
-        return [x for x in options if x.method == "streaming" and x.settings["outer_lr"] == 1]
-
-    assert {x.settings["delay"] for x in streaming(20.0)} == {4}
-    short, long = (x for x in streaming(200.0) if "pace" not in x.settings)
-    assert (long.settings["delay"], short.settings["delay"]) == (7, 4)
-    assert long.waiting == 0 < short.waiting
-    assert long.price > short.price
+@pytest.mark.parametrize(("round_time", "every"), [(0.5, MIN_STEPS), (4 * MIN_STEPS,) * 2])
+def test_longer_rounds_code_and_send_less_in_a_step(round_time, every):
+    best = advise(with_rounds_of(round_time, pass_time=1e-3)).best
+    assert best.codec == pytest.approx(CODING_PASSES * 1e-3 / every)
+    assert best.sent == pytest.approx(VALUE_BYTES * PAIR.num_params / every)
 
 
-def test_twice_the_learning_rate_costs_as_much_as_four_times_the_steps_of_a_round():
-    def price(rate, every):
-        found = options_for(replace(SCRATCH, rate=rate))
-        return next(
-            x.price for x in found if (x.family, x.every) == ("localsgd:lr_scale=1.4", every)
-        )
-
-    assert price(0.16, 8) == pytest.approx(price(0.08, 32))
-    assert price(0.16, 8) > price(0.08, 8)
-    assert price(0.001, 32) == price(0.05, 32)
+@pytest.mark.parametrize(("machines", "latencies"), [(2, 1), (3, 2), (4, 2), (8, 2)])
+def test_a_fragment_takes_one_latency_between_two_hosts_and_two_among_more(machines, latencies):
+    cluster, _ = quick_cluster(machines, 1e9, latency=0.1)
+    best = advise(situation_of(make_workload(params=100, step_time=0.1), cluster)).best
+    assert best.latency * best.every == pytest.approx(FRAGMENTS * latencies * 0.1)
 
 
-def test_only_a_high_rate_on_dense_weights_gets_a_ramp():
-    def ramps(**fields):
-        found = options_for(replace(SCRATCH, **{"steps": 300, "rate": 0.15} | fields))
-        return {x.settings.get("lr_ramp") for x in found if "lr_scale" in x.settings}
-
-    assert (ramps(), ramps(steps=10**5)) == ({100}, {500})
-    assert ramps(rate=0.05) == ramps(adapters=True) == ramps(embeddings=True) == {None}
-
-
-def test_a_low_learning_rate_lowers_no_price_on_more_than_two_machines():
-    three = replace(SCRATCH, step_times=(1.0,) * 3)
-    low, unknown = ([x.price for x in options_for(at)] for at in (replace(three, rate=0.03), three))
-    assert low == unknown
-
-
-def test_a_high_learning_rate_gets_short_rounds_without_outer_momentum():
-    usual, high = (advise(replace(SCRATCH, exchange=200, rate=x)).best for x in (0.08, 0.16))
-    assert [x.settings.get("outer_momentum", 0) for x in (usual, high)] == [0.3, 0]
-    assert high.every <= usual.every / 4
-
-
-def test_rounds_by_speed_are_longer_where_the_times_of_steps_vary():
-    unequal = replace(LORA, step_times=(0.3, 0.6), exchange=1.0, steps=240)
-    steady, varying = (advise(replace(unequal, varying=x)).best for x in (False, True))
-    assert varying.settings["pace"] == "speed"
-    assert varying.every > steady.every
-
-
-def test_rounds_end_where_the_script_evaluates_and_saves():
-    at = replace(LORA, step_times=(1.0, 1.0), exchange=40.0, steps=1000)
-    assert advise(at).best.method == "streaming"  # its models are never equal
-    assert advise(replace(at, shown_every=(1000,))).best == advise(at).best
-    aligned = advise(replace(at, shown_every=(50, 100)), lambda x: x.method != "streaming").best
-    assert (aligned.method, aligned.every) == ("localsgd", 50)
+def test_direct_sends_are_held_up_by_an_uplink_that_a_ring_passes_once():
+    cluster = two_hosts(2)
+    sites = tuple(replace(site, host=False) for site in cluster.sites)
+    job = make_workload(params=10**7, step_time=0.01)
+    best = advise(situation_of(job, replace(cluster, sites=sites))).best
+    # Two machines send a quarter of the model to each of two others, twice, at 1 MB/s.
+    assert best.communication * best.every == pytest.approx(2 * 10 * VALUE_BYTES, rel=0.01)
 
 
 @pytest.mark.parametrize(
-    ("spec", "shown", "seconds"),
+    ("within", "beyond", "cause"),
     [
-        ("localsgd:every=20", {"shown_every": (30, 90)}, 17 * 40),  # 16 of 33 end a round
-        ("localsgd:every=20:up=int8", {"shown_every": (30,)}, 17 * 10),
-        ("localsgd:every=20:up=int8", {"shown_at_end": True, "shown_after_rounds": 0.1}, 0),
-        ("localsgd:every=32:up=int8", {"shown_at_end": True, "shown_inside": 0.01}, 11 * 10),
-        ("streaming:every=40", {"shown_every": (200,), "shown_at_end": True}, 5 * 5.16),
-        ("streaming:every=40", {"shown_after_rounds": 0.025}, 25 * 5.16),
+        (
+            replace(PAIR, step_times=(1.0,) * MOST_RANKS),
+            replace(PAIR, step_times=(1.0,) * (MOST_RANKS + 1)),
+            f"more than {MOST_RANKS} ranks",
+        ),
+        (
+            with_rounds_of(LONGEST_ROUND - 0.1),
+            with_rounds_of(LONGEST_ROUND + 0.9),
+            f"about {LONGEST_ROUND + 1} steps between two averages",
+        ),
+        (
+            with_rounds_of(4, steps=4 * FEWEST_ROUNDS + 1),
+            with_rounds_of(4, steps=4 * FEWEST_ROUNDS - 1),
+            f"fewer than {FEWEST_ROUNDS} averages",
+        ),
     ],
 )
-def test_one_model_inside_a_round_costs_an_exchange_in_the_methods_bits(spec, shown, seconds):
-    def option(**shown):
-        found = options_for(replace(LORA, exchange=40.0, steps=1000, **shown))
-        return next(x for x in found if f"{x.spec}:".startswith(f"{spec}:") and plain(x))
-
-    def plain(x):
-        return "up" in spec or x.method == "streaming" or len(x.settings) == 1
-
-    assert 1000 * (option(**shown).step_time - option().step_time) == pytest.approx(seconds, 0.01)
+def test_a_higher_loss_is_announced_with_its_cause_and_what_to_do(within, beyond, cause):
+    assert "loss" not in advise(within).announcement
+    advice = advise(beyond)
+    assert cause in advice.warning
+    assert 'use method="ssgd" or method="lags" if the loss matters' in advice.warning
+    assert advice.warning in advice.announcement
 
 
-def test_the_bits_of_an_evaluation_are_those_of_the_method():
-    assert options._ROUNDED_FROM == _mean._ROUNDED_FROM
-    for option in options_for(replace(SCRATCH, step_times=(1.0,) * 4, hosts=(0, 0, 2, 2))):
-        form = build_method(option.method, option.settings).mean_form
-        nbytes = options._mean_bytes(SCRATCH, option.method, option.settings)
-        assert round(nbytes, 1) == {"none": 4, "bf16": 2, "int8": 1, "e3m0": 0.5}[form]
+def test_exact_gradients_and_an_unknown_length_get_no_warning():
+    assert not advise(replace(PAIR, step_times=(1.0,) * 16, exchange=0.01, steps=3)).warning
+    assert not advise(replace(PAIR, steps=None)).warning
 
 
-def test_the_end_of_streaming_comes_on_top_of_what_its_steps_cannot_hide():
-    at = replace(LORA, step_times=(1.0, 1.0), exchange=160.0)
-    option = next(x for x in options_for(at) if x.spec.startswith("streaming:every=16:delay=2"))
-    once = 160 * 0.516 / 4
-    assert option.step_time == pytest.approx(1 + (once / 16 - 0.5) + once / 160)
+def test_the_announcement_says_if_one_machine_is_about_as_fast():
+    assert "One machine" not in advise(PAIR).announcement
+    assert not advise(PAIR).one_machine
+    uneven = replace(PAIR, step_times=(9.0, 1.0))
+    assert "One machine would be almost as fast" in advise(uneven).announcement
+    equal_steps = advise(replace(uneven, by_speed=False))
+    assert equal_steps.one_machine
+    assert "would be faster on the same samples: try that of rank 1" in equal_steps.announcement
+    assert "try the laptop alone" in equal_steps.announce("auto chose", "the laptop")
 
 
-def test_rounds_fit_an_epoch_of_any_length():
-    at = replace(LORA, step_times=(1.0, 1.0), exchange=40.0, steps=1020, shown_every=(51,))
-    assert advise(at, lambda x: x.method != "streaming").best.every == 51
+def test_a_small_batch_does_not_count_as_a_fast_machine():
+    short_step = replace(PAIR, step_times=(0.2, 1.8), exchange=0.01, by_speed=False)
+    assert advise(short_step).one_machine
+    advice = advise(replace(short_step, step_times=(1.0, 1.0), batch_factors=(0.1, 1.9)))
+    assert "almost as fast on the same samples: try that of rank 1" in advice.announcement
 
 
-def test_the_range_of_the_loss_holds_for_all_published_trainings():
-    page = (Path(__file__).parents[2] / "docs/results/auto.md").read_text(encoding="utf-8")
-    rows = re.findall(r"\| (\d\.\d) \| \**(−?\d\.\d) \(", page)
-    misses = [float(loss.replace("−", "-")) - float(expected) for expected, loss in rows]
-    assert len(misses) == 64
-    assert WORST_MISS >= max(misses) == pytest.approx(2.0)
-
-
-def test_a_gathered_checkpoint_costs_the_other_ranks_weights_and_moments():
-    def step_time(spec, *gathered_every):
-        at = replace(LORA, step_times=(1.0, 1.0), exchange=40.0, latency=0.0, steps=1000)
-        options = options_for(replace(at, gathered_every=gathered_every))
-        return next(option.step_time for option in options if option.spec.startswith(spec))
-
-    # Between two hosts, an exchange takes as long as one copy of the weights in one direction.
-    local = "localsgd:every=20"
-    assert step_time(local, 100, 200) - step_time(local) == pytest.approx(2 * 40 / 100)
-    # Every second checkpoint is inside a round, and so has other weights than rank 0's.
-    assert step_time(local, 30) - step_time(local) == pytest.approx((2 * 33 + 17) * 40 / 1000)
-    assert step_time("ssgd", 100) == step_time("ssgd")
-
-
-def test_local_steps_of_adam_are_scaled_and_those_of_sgd_are_not():
-    for at in (SCRATCH, LORA, replace(SCRATCH, fine_tune=True)):
-        assert advise(at).best.settings["lr_scale"] == 1.4
-    assert not any("lr_scale" in x.settings for x in options_for(replace(SCRATCH, optimizer="sgd")))
-
-
-def test_two_levels_keep_the_scale_that_their_price_was_measured_with():
-    for option in options_for(replace(SCRATCH, step_times=(1.0,) * 4, hosts=(0, 0, 2, 2))):
-        assert ("lr_scale" in option.family) == ("lr_scale" in option.settings)
-
-
-def test_large_embeddings_get_shorter_rounds():
-    slow = replace(SCRATCH, exchange=200)
-    assert 1 < advise(replace(slow, embeddings=True)).best.every < advise(slow).best.every
-
-
-def test_steps_by_speed_have_a_price_with_large_embeddings():
-    unequal = replace(SCRATCH, step_times=(1.0, 2.0))
-    assert "pace" in advise(unequal).best.settings
-    assert "pace" not in advise(replace(unequal, embeddings=True)).best.settings
-
-
-def test_the_line_states_the_price_and_what_was_not_measured():
-    advice = advise(SCRATCH)
-    low = advice.best.price
-    assert f"a final loss {low:.1f} to {low + 2.3:.1f} % above DDP's" in advice.announcement
-    assert "nothing was measured" not in advice.announcement
-    assert "with the optimizer muon" in advise(replace(LORA, optimizer="muon")).announcement
-
-
-def test_the_line_compares_with_one_machine_by_the_clock_and_guesses_no_loss():
-    slow = advise(SCRATCH, lambda each: each.method != "streaming")
-    assert "One machine" not in slow.announcement
-    uneven = advise(replace(SCRATCH, step_times=(9.0, 1.0), by_speed=False))
-    assert "would be faster on the same samples: try that of rank 1" in uneven.announcement
-    assert "One machine" not in advise(replace(SCRATCH, exchange=0.01)).announcement
-
-
-def test_a_faster_setting_that_ends_higher_is_named_and_not_taken():
-    advice = advise(replace(SCRATCH, step_times=(1.0,) * 4))
-    assert advice.best.arguments == 'method="ssgd", compress="bf16"'
-    assert "the same loss" not in advice.announcement
-    assert f"{advice.soonest.arguments} would be" in advice.announcement
-    assert advice.soonest.price > 2
-
-
-def test_ranks_that_are_already_apart_get_about_the_lowest_price():
-    at = replace(SCRATCH, step_times=(1.0,) * 4)
-    best = advise(at, lambda each: each.every > 1).best
-    assert best.risk <= 1.1 * min(each.risk for each in options_for(at) if each.every > 1)
-
-
-def test_the_passes_are_those_of_the_simulator():
-    for form, (_, *passes) in options._NARROW.items():
-        assert tuple(passes) == ROUND_PASSES[form]
+def test_a_host_is_compared_with_all_its_ranks():
+    hosts = replace(PAIR, step_times=(2.0, 2.0, 1.0, 1.0), hosts=(0, 0, 2, 2), by_speed=False)
+    assert "try that of rank 2 alone" in advise(hosts).announcement
+    assert "One machine" not in advise(replace(hosts, inside=0.5)).announcement
 
 
 def two_hosts(ranks):
@@ -289,9 +173,8 @@ def test_an_exchange_costs_by_hosts_and_not_by_ranks():
     job = replace(make_workload(params=10**6, step_time=0.2), steps=400)
     one, three = (plan(job, two_hosts(ranks)) for ranks in (1, 3))
     assert three["ddp"].communication == pytest.approx(one["ddp"].communication, rel=0.01)
-    situations = (situation_of(job, two_hosts(ranks)) for ranks in (1, 3))
-    one, three = (advise(at, lambda each: each.method != "streaming").best for at in situations)
-    assert three.settings == {**one.settings, "site_every": 1}
+    one, three = (advise(situation_of(job, two_hosts(ranks))).best for ranks in (1, 3))
+    assert three.every == pytest.approx(one.every, rel=0.01)
 
 
 def test_the_kind_of_a_training_is_read_from_its_model_and_optimizer():
@@ -305,23 +188,6 @@ def test_the_kind_of_a_training_is_read_from_its_model_and_optimizer():
     assert peak_rate(optimizer) == 0.1
 
 
-@pytest.mark.parametrize(("lr", "fine_tune"), [(1e-5, True), (1e-2, False)])
-def test_a_task_with_a_small_rate_is_a_fine_tune(lr, fine_tune):
-    train = TrainSettings(optimizer="adamw", momentum=0, lr=lr)
-    job = resolve_auto(auto_job(train), Digits())
-    assert job.advice.situation.fine_tune is fine_tune
-    assert not job.advice.situation.embeddings
-
-
-def test_native_collectives_get_whole_values():
-    written = auto_job(TrainSettings())
-    native = replace(written, wire=WireSettings(collectives="native"))
-    assert [resolve_auto(x, Digits()).advice.best.narrow for x in (written, native)] == [
-        True,
-        False,
-    ]
-
-
 def auto_job(train):
     cluster = quick_cluster(2, 1e5, flops=1e9)[0]
     return Job(run="", label="", name="auto", method=Auto(), cluster=cluster, train=train)
@@ -331,4 +197,4 @@ def test_a_task_trains_by_the_advice_and_records_it():
     job, lines = resolve_auto(auto_job(TrainSettings(epochs=0.5, evals=1)), Digits()), []
     assert run_virtual(job, Digits(), lines.append).agree
     (note,) = (line.text for line in lines if isinstance(line, Note))
-    assert f"every={job.method.period}" in note
+    assert note.startswith('auto chose method="continuous"')

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -10,14 +11,16 @@ import torch
 from thinwire.checkpoints._files import read_file, write_file
 from thinwire.methods.averaging import UpdateCodec
 from thinwire.methods.serving import Message
-from thinwire.planner.rule import Situation, advise
+from thinwire.planner.rule import Situation
 from thinwire.runtime import Runner
+from thinwire.serve.auto import _announcement, _rounds_for
 from thinwire.serve.job import Setup, describe
 from thinwire.serve.protocol import Commit, pack_numbers, unpack_numbers
 from thinwire.worker.batches import SampleStream
 
 ADAM = {"optimizer": "adamw", "lr": 0.01}
 STEP, LENGTH = 1000.0, 4000
+PAIR = Situation(step_times=(1.0, 1.0), num_params=1000, exchange=0.1, steps=500, rate=0.05)
 
 
 def rounds(lab, workers, count, exchange):
@@ -38,26 +41,50 @@ def rounds(lab, workers, count, exchange):
     return told[0]
 
 
+@pytest.mark.parametrize(
+    ("fields", "chooses_bits", "every", "bits"),
+    [
+        ({"by_speed": False}, True, 4, None),
+        ({}, True, 8, None),  # a round by the clock also waits for the last step
+        ({"exchange": 8.0}, True, 32, "int8"),
+        ({"exchange": 2.0}, False, 32, None),
+        ({"exchange": 1e4}, True, 32, "int8"),  # the training keeps ten rounds
+        ({"exchange": 1e4, "steps": None}, True, 512, "int8"),
+        ({"exchange": 1e4, "steps": 5}, True, 4, "int8"),
+    ],
+)
+def test_rounds_are_the_shortest_that_lose_little_time(fields, chooses_bits, every, bits):
+    settings = _rounds_for(replace(PAIR, **fields), chooses_bits).settings
+    assert (settings["every"], settings.get("up"), settings.get("down")) == (every, bits, bits)
+
+
+def test_the_outer_step_and_the_rate_suit_the_training():
+    def outer(**fields):
+        settings = _rounds_for(replace(PAIR, **fields), True).settings
+        return settings["outer_lr"], settings["outer_momentum"], settings.get("lr_scale")
+
+    assert outer() == (0.85, 0.3, 1.2)
+    assert outer(rate=0.0) == (0.85, 0.3, None)
+    assert outer(steps=20) == (1, 0, 1.4)
+    assert outer(step_times=(1.0,)) == (1, 0, None)
+
+
+@pytest.mark.parametrize(("exchange", "warns"), [(4.0, False), (8.0, True)])
+def test_long_rounds_get_a_warning(exchange, warns):
+    situation = replace(PAIR, exchange=exchange)
+    text = _announcement(situation, _rounds_for(situation, True))
+    assert ("the loss may end more than 2 % above DDP's" in text) is warns
+
+
 @pytest.mark.slow
-def test_the_server_takes_the_advice_of_the_rule_and_follows_the_link(lab):
+def test_the_server_follows_the_link_and_resumes_with_its_last_choice(lab):
     server, workers = lab.server("auto", ADAM), [lab.link(), lab.link()]
-    start, lengths = server.shard.model()[1], []
-    for exchange in (0.1, 30.0):
+    start = server.shard.model()[1]
+    for exchange, every in ((0.1, 8), (30.0, 128)):
         told = rounds(lab, workers, 4, exchange)
-        at = Situation(
-            step_times=(STEP, STEP),
-            num_params=lab.numel,
-            exchange=exchange * STEP,
-            varying=True,
-            **server.shard.center.kind().fields(LENGTH // 2),
-        )
-        best = advise(
-            at, lambda x: x.method in ("localsgd", "diloco") and "pace" in x.settings
-        ).best
-        assert (told["every"], told["lr_scale"]) == (best.every, 1.4)
-        assert sum(f"for 2 workers auto chose {best.arguments}" in x for x in lab.lines) == 1
-        lengths.append(best.every)
-    assert lengths[1] > 2 * lengths[0]
+        assert (told["every"], told["lr_scale"]) == (every, 1.2)
+        choice = f'for 2 workers auto chose method="diloco", every={every},'
+        assert sum(choice in line for line in lab.lines) == 1
     assert told["up"]
     assert "compressed" in told
     assert (server.shard.model()[1] - start).min() > 0.07  # each round has counted, in either form
