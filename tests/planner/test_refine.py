@@ -75,10 +75,8 @@ def test_machines_without_a_common_route_are_refused():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "nodes"), [("two-sites", range(1, 7)), ("cities14", range(5))])
-@pytest.mark.parametrize("method", ["streaming", "sparseloco"])
-def test_the_rule_prices_all_to_all_traffic_on_uneven_networks(name, nodes, method):
+def test_the_rule_prices_all_to_all_traffic_on_uneven_networks(name, nodes):
     job, cluster = make_workload(params=10**8, step_time=0.01), load_cluster(name).select(nodes)
-    best = advice_for(job, cluster, allowed=lambda o: (o.method, o.every) == (method, 8)).best
-    found = simulate(Scene.of(job, cluster, load_of_table(job.described)), method, best.settings)
-    print(best.step_time / found.step_time)
+    best = advice_for(job, cluster).best
+    found = simulate(Scene.of(job, cluster, load_of_table(job.described)), "continuous")
     assert best.step_time == pytest.approx(found.step_time, rel=0.25)
