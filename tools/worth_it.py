@@ -52,10 +52,11 @@ def _panel(left: int, machines: int) -> Iterator[str]:
             speedup = max(STEP_TIME / advice.best.batch_time, 1)
             choice = "alone" if advice.one_machine else advice.best.method
             warned = choice == "continuous" and advice.warning
+            colour = COLOURS["warned" if warned else choice]
             y = TOP + row * CELL_HEIGHT
             yield (
                 f'<rect x="{x + 1}" y="{y + 1}" width="{CELL_WIDTH - 2}" '
-                f'height="{CELL_HEIGHT - 2}" rx="3" fill="{COLOURS["warned" if warned else choice]}"/>'
+                f'height="{CELL_HEIGHT - 2}" rx="3" fill="{colour}"/>'
             )
             yield _text(middle, y + 17, "1 machine" if choice == "alone" else choice, 11)
             yield _text(middle, y + 37, f"{speedup:.1f}×", 17, "bold")
