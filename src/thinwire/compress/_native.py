@@ -26,12 +26,6 @@ def round_kernels(x: torch.Tensor, least: int) -> ModuleType | None:
     return load_kernels(_ROUNDS) if suited and x.numel() >= least else None
 
 
-def load_all() -> None:
-    """Load both modules, where it isn't known yet which method will run."""
-    kernels()
-    load_kernels(_ROUNDS)
-
-
 def loaded() -> bool:
     """Whether `kernels` has been called, and so costs nothing."""
     return kernels.cache_info().currsize > 0

@@ -13,7 +13,7 @@ from types import ModuleType
 import torch
 
 from thinwire._base.flat import pieces
-from thinwire.compress._native import load_all, round_kernels
+from thinwire.compress._native import round_kernels
 from thinwire.wire.staging import to_host
 
 _COMPILED_FROM = 1 << 22
@@ -22,12 +22,6 @@ _COMPILED_FROM = 1 << 22
 def outer_kernels(theta_P: torch.Tensor) -> ModuleType | None:
     """The compiled loops, if they pay for this vector and round as this process's torch does."""
     return round_kernels(theta_P, _COMPILED_FROM) if _torch_fuses() else None
-
-
-def prepare_any_rounds(numel: int) -> None:
-    """Load all compiled kernels now if a model is so large that methods with rounds use them."""
-    if numel >= _COMPILED_FROM:
-        load_all()
 
 
 @functools.cache

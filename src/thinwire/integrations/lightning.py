@@ -126,8 +126,7 @@ class ThinwireCallback(Callback):
             code="train with Fabric and tw.rounds()",
             flags="Lightning's Trainer can't take them, and no flag changes that",
         )
-        shown_every, gathered_every = _periods(trainer)
-        hook.expect(steps, hint, shown_every)
+        hook.expect(steps, hint)
         schedule = Schedule(
             loader=trainer.train_dataloader,
             passes=trainer.accumulate_grad_batches,
@@ -135,8 +134,6 @@ class ThinwireCallback(Callback):
             fixed_steps=0 < trainer.max_steps <= steps,
         )
         tell_schedule(schedule)
-        if hook.loops and (chooser := hook.loops[0].chooser) is not None:
-            chooser.gathered_every = gathered_every
 
         def save_shared(save: Any, *args: Any, **kwargs: Any) -> None:
             with hook.shared():
@@ -213,36 +210,6 @@ class ThinwireCallback(Callback):
         self._sharing.close()
         if self.hook is not None:
             self.hook.leave(exception)
-
-
-def _periods(trainer: Any) -> tuple[list[int], list[int]]:
-    """Steps between validations and checkpoints, and between those checkpoints that hold the
-    ranks' states. What goes by the clock, or by the epochs of a stream, is left out."""
-    batches, passes = trainer.num_training_batches, trainer.accumulate_grad_batches
-    epoch = -(-batches // passes) if math.isfinite(batches) else math.inf
-    validation = math.inf
-    if trainer.enable_validation and (interval := trainer.val_check_batch):
-        epochs = trainer.check_val_every_n_epoch
-        validation = epoch if epochs and interval >= batches else interval / passes
-        validation *= epochs or 1
-    shown, gathered = [validation], []
-    for saver in trainer.checkpoint_callbacks:
-        # Only the key of a ModelCheckpoint's state tells this setting in public.
-        steps = re.search(r"'every_n_train_steps': (\d+)", saver.state_key)
-        if steps is None or not (saver.save_top_k or saver.save_last):
-            continue
-        period = int(steps[1]) / max(len(trainer.optimizers), 1) or math.inf
-        if saver.every_n_epochs:  # it saves after validations, or without those after epochs
-            period = validation if math.isfinite(validation) else epoch
-            if saver.every_n_epochs > 1:
-                period = max(period, epoch * saver.every_n_epochs)
-        shown.append(period)
-        gathered += [] if saver.save_weights_only else [period]
-    return _whole_steps(shown), _whole_steps(gathered)
-
-
-def _whole_steps(periods: list[float]) -> list[int]:
-    return [math.ceil(period) for period in periods if 0 < period < math.inf]
 
 
 def _complete_checkpoint(trainer: Any) -> None:

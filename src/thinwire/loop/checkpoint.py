@@ -170,8 +170,6 @@ def state_dict(optimizer: torch.optim.Optimizer | None = None) -> dict[str, Any]
     state = vars(copy.deepcopy(loop.runner.method_state()))
     if own := keep_own_weights(loop):
         state["own_weights"] = own
-    if choice := loop.choice():
-        state["auto"] = choice
     return {**_identity(loop), **state, "layers": _trained_layers(loop)}
 
 
@@ -196,7 +194,7 @@ def load_state_dict(
     """
     loop = running_loop("load_state_dict()", optimizer)
     _check_can_load(loop, "load_state_dict()")
-    loop.adopt(str(state.get("method")), loop.comm.size, state.get("steps", 0), state.get("auto"))
+    loop.adopt(str(state.get("method")), loop.comm.size, state.get("steps", 0))
     for key, value in _identity(loop).items():
         if state.get(key) != value:
             raise InputError(
@@ -205,7 +203,7 @@ def load_state_dict(
                 "(tw.save() and tw.load() allow another world size)"
             )
     steps = int(state["steps"])
-    if loop.comm.size > 1 and loop.method.traits.synchronous:
+    if loop.comm.size > 1 and loop.method.steps_together:
         loop.compare_steps(steps)
     _match_layers(loop, state.get("layers"))
     mark_stepped(loop.optimizer)  # or a scheduler warns after the empty rest of an epoch
@@ -321,7 +319,6 @@ class _Training:
             "settings": [note_settings(loop.optimizer) for loop in running],
             "classes": {name: type(value).__name__ for name, value in values.items()},
             "layers": [_trained_layers(loop) for loop in running],
-            "auto": [loop.choice() for loop in running],
             "places": places,
             "randomness": self._randomness.state_dict(),
             "objects": {k: state_of(v, k) for k, v in values.items() if has_state(v)},
@@ -414,9 +411,8 @@ class _Training:
             k for k, v in self._others(values).items() if has_state(v) and k not in objects
         ]:
             self._say(f"{found.path} has no {', '.join(absent)}, which stays as it is")
-        choices = found.own.get("auto") or [None] * len(running)
-        for loop, saved, choice in zip(running, found.own["runners"], choices, strict=True):
-            loop.adopt(saved["identity"].get("method", ""), found.size, found.steps, choice)
+        for loop, saved in zip(running, found.own["runners"], strict=True):
+            loop.adopt(saved["identity"].get("method", ""), found.size, found.steps)
 
     def _say(self, text: str) -> None:
         if self._ranks.rank == 0:

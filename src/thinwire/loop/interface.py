@@ -3,7 +3,6 @@
 This is no part of thinwire's public API. `tests/test_layers.py` keeps the other packages to it.
 """
 
-from thinwire.loop.auto._following import times_differ
 from thinwire.loop.batches._guards import single_numbers
 from thinwire.loop.batches._unequal import UnequalBatches
 from thinwire.loop.core._control import Control
@@ -135,7 +134,6 @@ __all__ = [
     "tell_epoch",
     "tell_of_equal_steps",
     "tell_schedule",
-    "times_differ",
     "unwrapped",
     "warn_of_unequal",
     "watch_loads",

@@ -66,8 +66,6 @@ def rounds(steps: int) -> Iterator[Iterator[int]]:
     loops = running_loops("rounds()")
     loop, done = loops[0], loops[0].steps
     loop.expect(steps, pacing_hint="")
-    if loop.chooser is not None:
-        loop.chooser.by_rounds = True
     if loop.comm.size == 1:  # `auto` drops the method of a checkpoint of several ranks
         loop.choose()
     # Scripts for ADSP may rely on its rounds of one step, which are equal on all ranks.

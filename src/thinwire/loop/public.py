@@ -39,7 +39,7 @@ from thinwire.loop.launch import counts_passes, current_launch
 from thinwire.loop.record._journal import Asked, Training, asked
 from thinwire.loop.record._start import start_journal
 from thinwire.loop.shared._own_loop import keep_one_model
-from thinwire.methods import Auto, Method, build_method, load_method
+from thinwire.methods import Auto, Continuous, Method, build_method, load_method
 from thinwire.methods._fitting import RULES, Facts, fitted
 from thinwire.methods.fit import check_optimizer
 from thinwire.methods.table import python_arguments, split_spec
@@ -217,8 +217,9 @@ def begin_loops(
         raise
     if loops[0].comm.size > 1:
         loops[0].after_step.append(UnexchangedCheck(model, _exchanged, lambda: loops[0].inside_ddp))
-    if isinstance(auto := loops[0].method, Auto):
-        chooser = Chooser(loops, auto, given["clipping"], given["non_finite"])
+    method = loops[0].method
+    if isinstance(method, Auto) or (isinstance(method, Continuous) and loops[0].comm.size > 1):
+        chooser = Chooser(loops, method, given["clipping"], given["non_finite"])
         for loop in loops:
             loop.chooser = chooser
     if bare:

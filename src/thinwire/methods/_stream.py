@@ -25,7 +25,7 @@ from thinwire.wire.base import ANY, Arrival, Comm, Task
 from thinwire.wire.packet import Packet
 from thinwire.worker import Worker
 
-KEY = "stream"
+_KEY = "stream"
 """The name of the stream in `Worker.under_way`."""
 
 _SHORTEST_PAUSE, _LONGEST_PAUSE = 0.001, 0.1
@@ -60,6 +60,12 @@ def _numbers_in(arrival: Arrival) -> list[float]:
     return arrival.packet.buffers[0].tolist()
 
 
+def rounds_of(w: Worker) -> int:
+    """The rounds that have begun since this worker's program last started."""
+    stream = w.under_way.get(_KEY)
+    return stream._round if stream is not None and not stream._has_ended else 0
+
+
 class Stream:
     """One worker's part in the averaging. It connects at the first step, and ends with the block.
 
@@ -70,13 +76,9 @@ class Stream:
         w: the worker, which is one of several.
         num_fragments: the least number of fragments.
         min_steps: the least steps from the beginning of a round to the next.
-
-    Attributes:
-        round_steps: this worker's steps during the last whole round.
     """
 
     def __init__(self, w: Worker, num_fragments: int, min_steps: int):
-        self.round_steps = 0
         self._w = w
         self._num_fragments = num_fragments
         self._min_steps = min_steps
@@ -217,7 +219,7 @@ class Stream:
     def _connect(self) -> Task:
         """Agree on the common model, and start the task. All workers call. Blocks."""
         w = self._w
-        last = w.under_way.get(KEY)
+        last = w.under_way.get(_KEY)
         if last is not None and last._task is not None:
             last._task.wait()  # it writes the same common model
         parts = parts_of(len(self._theta), self._num_fragments)
@@ -239,7 +241,7 @@ class Stream:
         # The communicator of a program that has ended keeps the program's tags.
         self._line = w.comm.start(lambda comm: comm, self._name).wait()
         self._task = w.comm.start(self._run, self._name)
-        w.under_way[KEY] = self
+        w.under_way[_KEY] = self
         return self._task
 
     # The task.
@@ -251,7 +253,6 @@ class Stream:
                 offer = fragment.take()
                 self._taken += 1
                 fragment.sum(comm, offer)
-            self.round_steps = self._steps - self._round_began
             self._is_idle = True
 
     def _meet(self, comm: Comm) -> list[_News]:

@@ -6,28 +6,27 @@ import math
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
-from thinwire.compress.differences import prepare_any_rounds
 from thinwire.errors import InputError, check_choices
 from thinwire.methods.base import Method, Traits, repr_without_defaults
+from thinwire.methods.continuous import Continuous
 from thinwire.methods.rounds import ELASTIC, average_models, local_rounds
 from thinwire.worker import Worker
 
 
 @dataclass(frozen=True, kw_only=True)
 class Auto(Method):
-    """Times the first steps and the links, then trains by the method that the planner advises.
+    """Exchanges exact gradients where that costs little time, and takes `continuous` otherwise.
 
-    That is the fastest one that is expected to end within 2 % of DDP's held-out loss. It prints its
-    choice with the expected price in loss, and chooses again when the link or a machine changes its
-    speed. Checkpoints keep the choice. Until the first one it takes local steps, or exchanges every
-    gradient where the advice is likely to. In one process it is the plain loop. For a task it
-    chooses once, from the cluster's description.
+    It times the link and the first steps, prints its choice, and warns where it expects a loss more
+    than 2 % above DDP's. It leaves exact gradients when the link becomes slow. Checkpoints keep the
+    choice. In one process it is the plain loop. For a task it chooses once, from the cluster's
+    description.
 
     Args:
         steps: optimizer steps of each rank in the whole training. 0: as the trainer, `tw.rounds`
             or the scheduler says, or else unknown.
-        pace: "auto" gives faster ranks more steps where that ends the training sooner and the loop
-            allows it. "equal" never does.
+        pace: "auto" gives faster ranks larger batches or more steps, where the script allows that.
+            "equal" never does.
     """
 
     steps: int = 0
@@ -52,9 +51,10 @@ class Auto(Method):
         """See `Method`."""
         if w.size > 1 and w.plan.steps < math.inf:
             raise InputError("auto can't choose here: name the method that `thinwire plan` advises")
-        if w.size > 1 and not w.comm.simulated:
-            prepare_any_rounds(w.params.numel())
-        if "theta" in vars(w.state):  # the last common model, where an outer optimizer would start
-            w.remember_model("theta", on_host=True)
         for ended in local_rounds(w, self.period):
             average_models(w, ended)
+
+
+def chooses_pace(method: Method) -> bool:
+    """Whether a loop may give this method's faster ranks more work, once it has timed them."""
+    return isinstance(method, Auto | Continuous) and method.pace == "auto"

@@ -51,22 +51,21 @@ class Cautions:
         method: the training method.
         rank: of this process.
         size: number of workers.
-        guessed: whether `auto` has chosen the method without knowing the training's length.
 
     Attributes:
         facts: what is known of the training. A script that names a method with a rule sets them.
         given: the warnings so far, on every rank, for the run's summary.
     """
 
-    def __init__(self, method: Method, rank: int, size: int, guessed: bool = False):
+    def __init__(self, method: Method, rank: int, size: int):
         self._rank, self._size = rank, size
         self.facts = Facts(ranks=size)
         self.given: list[str] = []
-        self.follow(method, guessed)
+        self.follow(method)
 
-    def follow(self, method: Method, guessed: bool = False) -> None:
+    def follow(self, method: Method) -> None:
         """The training goes on with this method."""
-        self._method, self._guessed = method, guessed
+        self._method = method
         self._has_length = self._has_advised = self._doubts_statistics = False
 
     def begin(self, model: nn.Module) -> None:
@@ -144,7 +143,7 @@ class Cautions:
 
     @property
     def _has_rule(self) -> bool:
-        """Whether a script has named a method with a rule. Tasks and `auto` tune their own."""
+        """Whether a script trains by a method with a rule. Tasks tune their own settings."""
         return bool(self.facts.optimizer) and type(self._method) in RULES
 
     def _is_cautious(self) -> bool:
@@ -179,11 +178,7 @@ class Cautions:
             advice = method_words("ddp")
         elif type(self._method) in RULES:
             advice = _by_rule(self._method, self.facts)
-        auto = method_words("auto")
-        if self._guessed:
-            auto += f"{worded(code=' with ', flags=':')}steps={self.facts.steps}"
-            auto += ", so that it knows the length"
-        self.warn(f"{harm}. Take {advice}, or {auto}")
+        self.warn(f"{harm}. Take {advice}, or {method_words('auto')}")
 
     def warn(self, text: str) -> None:
         """Give a warning, which begins with the method's name."""

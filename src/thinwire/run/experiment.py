@@ -12,11 +12,12 @@ from thinwire.cluster.spec import node_joules
 from thinwire.elastic import Member, RollCall
 from thinwire.elastic.away import check_away, pause_while_away
 from thinwire.errors import InputError
-from thinwire.methods import Auto, Method, build_method, load_method
+from thinwire.methods import Auto, Continuous, DiLoCo, Method, build_method
+from thinwire.methods._fitting import Facts, fitted
 from thinwire.optim import scale_lr
 from thinwire.planner.advise import advice_for
-from thinwire.planner.kinds import moves_little, relative_rate, size_of_task
-from thinwire.planner.rule import Advice, Option
+from thinwire.planner.kinds import relative_rate, size_of_task
+from thinwire.planner.rule import Advice
 from thinwire.planner.workload import compute_times, workload_of_task
 from thinwire.report.record import End, Line, Run
 from thinwire.report.writer import RunWriter, Totals, columns
@@ -201,12 +202,6 @@ def resolve_auto(job: Job, task: Task) -> Job:
     if not isinstance(job.method, Auto):
         return job
 
-    def allowed(option: Option) -> bool:
-        traits = load_method(option.method).traits
-        if job.wire.losses == "elastic" and not traits.elastic:
-            return option.machines == 1
-        return job.wire.collectives == "written" or not (traits.packets_only or option.narrow)
-
     workload = workload_of_task(task, task.name, job.train.batch)
     plan, size = job.plan(task.num_train), size_of_task(task)
     factors: tuple[float, ...] = ()
@@ -216,19 +211,29 @@ def resolve_auto(job: Job, task: Task) -> Job:
         times = zip(compute_times(workload, job.cluster), plan.shares, strict=True)
         step_times = tuple(seconds * share / job.train.batch for seconds, share in times)
         workload = replace(workload, step_times=step_times)
-    steps, name, lr = job.method.steps or plan.steps, plan.optimizer.name, plan.optimizer.lr
+    steps, optimizer = job.method.steps or plan.steps, plan.optimizer
+    by_speed = job.train.split == "equal" and job.method.pace != "equal"
+    # `continuous` sends packets of its own, and its workers can't restart after a loss.
+    is_elastic = job.wire.losses == "elastic"
+    may_stream = job.wire.collectives == "written" or is_elastic
     advice = advice_for(
         workload,
         job.cluster,
-        name,
+        optimizer.name,
         steps,
-        allowed,
-        by_speed=job.train.split == "equal" and job.method.pace != "equal",
-        fine_tune=moves_little(name, lr, steps, size),
-        rate=relative_rate(name, lr, size),
+        lambda option: may_stream or option.method != "continuous",
+        by_speed=by_speed and not is_elastic,
         batch_factors=factors,
     )
-    method = build_method(advice.best.method, advice.best.settings)
+    rate = relative_rate(optimizer.name, optimizer.lr, size)
+    facts = Facts(ranks=job.cluster.size, steps=steps, rate=rate)
+    if advice.best.method != "continuous":
+        method = build_method(advice.best.method, {})
+    elif is_elastic:
+        method = fitted(DiLoCo, facts)
+        advice = replace(advice, best=replace(advice.best, method="diloco"))
+    else:
+        method = replace(fitted(Continuous, facts), pace=job.method.pace)
     return replace(job, method=method, advice=advice)
 
 

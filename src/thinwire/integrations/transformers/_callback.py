@@ -149,7 +149,7 @@ class _RankEvents(TrainerCallback):
             _warn_of_broadcast(trainer)
             _warn_of_double_division(trainer)
         periods = _eval_save_periods(args, state, loader)
-        hook.expect(state.max_steps, pacing_hint(loader), periods)
+        hook.expect(state.max_steps, pacing_hint(loader))
         auto = bool(hook.loops) and hook.loops[0].chooser is not None
         if auto or not hook.method.traits.lockstep:  # or local steps would wait for token counts
             hook.undo.callback(substitute(AVERAGE_TOKENS, False, on=args))

@@ -86,7 +86,7 @@ class PacedTrainer:
         self._dealer = Dealer(loader.base_dataloader, hook.comm.rank, hook.comm.size)
         self._steps: OnDemand | ByRounds
         self._peers: Peers | None = None
-        if hook.method.num_servers:
+        if not hook.method.paced:
             self._steps = OnDemand(hook.loops)
             self._peers = Peers(hook.loops, meets=False)
         else:

@@ -17,7 +17,7 @@ from thinwire._base.patching import patch
 from thinwire._base.torch_internals import may_be_compiled, tree_leaves, tree_map_only
 from thinwire.integrations.transformers._internals import wrap, wrap_step
 from thinwire.loop.interface import AbstractHook, LoopHook, between_rounds, single_numbers
-from thinwire.methods import StreamingDiLoCo
+from thinwire.methods import Continuous, StreamingDiLoCo
 
 _ONLY_LOGGING = ("transformers.", "trl.", "thinwire.")
 """Packages whose callbacks decide nothing by the training loss."""
@@ -119,7 +119,7 @@ class TrainerSteps:
 
     def begin_log(self, meeting: bool) -> None:
         """Until `end_log`, have the Trainer log this rank's own loss if a round is under way,
-        as one always is under `streaming` or on demand, and the ranks aren't meeting anyway.
+        as one always is under `streaming`, `continuous` or on demand, and the ranks aren't meeting.
 
         A callback of the script's might stop the training for that loss, on one rank only. With
         such a callback the ranks' losses are gathered as ever.
@@ -129,7 +129,7 @@ class TrainerSteps:
             return
         self.end_log()
         on_demand = self._may_deal and hook.method.num_servers
-        streams = on_demand or isinstance(hook.method, StreamingDiLoCo)
+        streams = on_demand or isinstance(hook.method, StreamingDiLoCo | Continuous)
         apart = not meeting and (streams or between_rounds(hook.method, trainer.state.global_step))
         if apart and self._only_logs():
             self._logging.callback(patch("transformers.trainer.nested_gather", lambda _, x, *a: x))

@@ -1,489 +1,384 @@
-"""`method="auto"` in a loop: time the links and the first steps, then switch to the advice.
+"""`method="auto"` in a loop: time the link and the first steps, and follow the planner's rule.
 
-Steps exchange their gradients for as long as the rule advises that, and are local from then on.
-They never become exact again, so no optimizer state has to be merged. After the first choice,
-the rule is asked again whenever the run departs from what it was told; see `_following.py`.
+    ssgd ──────────────────────► continuous ──────────────────────► continuous, by speed
+         the exchange costs time            the ranks' speeds differ, their batches can't,
+                                            and the loop allows it
+
+A training never goes back, so no optimizer states have to be merged. A script that names
+`continuous` begins in the middle.
 """
 
 from __future__ import annotations
 
-import math
-import os
-from collections.abc import Mapping, Sequence
+import statistics
+from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
-
-import torch
 
 from thinwire._base.advice import method_words, worded
 from thinwire._base.patching import Patch
-from thinwire.loop.auto._drift import DriftMeter
-from thinwire.loop.auto._following import LEAST_STEPS, Following, Report, following_from
-from thinwire.loop.auto._links import slowest, time_all_reduce
+from thinwire.loop.auto._bare import facts_of
+from thinwire.loop.auto._drift import GradientSigns
+from thinwire.loop.auto._links import Link, spare_host_memory, time_link
+from thinwire.loop.auto._reviews import Report, Reviews
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._steps import rules_for
 from thinwire.loop.core._timing import StepTimer
-from thinwire.measure.host import memory_facts
-from thinwire.methods import Auto, Method, SparseLoCo, build_method, load_method
+from thinwire.methods import SSGD, Auto, Continuous, Method, load_method
+from thinwire.methods._fitting import fitted
+from thinwire.methods._stream import rounds_of
+from thinwire.methods.auto import chooses_pace
 from thinwire.methods.table import method_from_repr
-from thinwire.planner.kinds import Kind, kind_of, peak_rate
-from thinwire.planner.options import ASSUMED_STEPS, options_for
-from thinwire.planner.rule import ADVISED, Advice, Option, Situation, advise, is_better
-from thinwire.wire.base import Comm, Work
-from thinwire.wire.hosts import levels_of
+from thinwire.planner.rule import LONGEST_ROUND, TOLERANCE, Advice, Situation, advise
 
 TIMED_STEPS = 7
-"""No advised round length divides it, so the chosen method starts inside a round."""
+
+_UNEVEN = 1.15
+"""The speed-up that steps by speed must promise. A smaller one may be noise."""
+
+_SLOW_WAITS = 0.2
+"""The part of an exact step in which even the slowest rank waits, if the link is timed again."""
+
+_WATCHED_STEPS = 64
+"""Steps over which the rounds of `continuous` are counted."""
+
+_STORED = ("auto", "ssgd", "continuous", "localsgd", "diloco", "streaming", "sparseloco")
+"""The methods that a checkpoint of `auto` may hold, also one of an earlier release."""
 
 
 class Chooser:
     """Chooses one method for the loops of a model. See `Choosing` for when it is called.
 
     Args:
-        loops: the model's loops, one per optimizer, which have just begun with `auto`.
-        auto: that method, with its settings.
+        loops: the model's loops, one per optimizer, which have just begun.
+        asked: their method.
         clipping: the argument of `distribute`.
         non_finite: the argument of `distribute`.
     """
 
-    def __init__(self, loops: Sequence[Loop], auto: Auto, clipping: str, non_finite: str):
-        self._loops, self._first, self._comm = loops, loops[0], loops[0].comm
-        self._auto, self._rules = auto, (1, clipping, non_finite)
-        self.pending = self._comm.size > 1
+    def __init__(
+        self, loops: Sequence[Loop], asked: Auto | Continuous, clipping: str, non_finite: str
+    ):
+        self._loops = loops
+        self._first = loops[0]
+        self._comm = loops[0].comm
+        self._asked = asked
+        self._rules = (1, clipping, non_finite)
+        self.pending = self._comm.size > 1 and asked.pace != "speed"
         self.pacing_hint = worded(
             code="write the loop with tw.rounds()",
             flags="they need Transformers' Trainer, or a DDP loop over a plain DataLoader",
         )
         self.speeds: Sequence[float] = ()
-        self.shown_every: Sequence[int] = ()
-        self.gathered_every: Sequence[int] = ()
-        self.by_rounds = False
         self._batch_factor: float | None = None
         self._timed_factor = 1.0  # that of the first steps, which fixed shares have too
         self._gather = self._first.control.gather("auto")
-        self._local_steps = self._surveyed = self._in_step = False
+        self._reviews = Reviews(self._first.control.gather("reviews of auto"), self._comm.size)
+        self._is_reviewing = asked.pace == "speed"
+        self._are_apart = isinstance(asked, Continuous)
+        self._has_surveyed = False
+        self._is_in_step = False
+        self._has_left = self._comm.size == 1
         self._stepped: set[Loop] = set()
         self._timer = StepTimer([loop.comm for loop in loops])
-        self._timed_since = 0
         self._stop_loading = self._timer.loading.start() if self.pending else Patch()
         self._first.stops.append(self._stop_loading)
         self._timer.begin()
-        self._links: Sequence[float] | None = None  # the bytes that were timed, and the times
-        self._kind: Kind | None = None
-        self._following: Following | None = None
-        self._shown: list[int] = []
-        self._drift = DriftMeter(max(loops, key=lambda loop: len(loop.flat.params_P)))
-        self._left = not self.pending
+        self._link: Link | None = None
+        self._signs = GradientSigns()
+        self._usual_wait = 0.0
+        self._had_doubts = False
+        self._longest_round: float = LONGEST_ROUND
+        self._counted = 0, 0  # a step, and the rounds up to it
 
-    def state_dict(self) -> dict[str, Any] | None:
-        """See `Choosing`."""
-        if self._following is None or self._kind is None:
-            return None
-        return {
-            "following": self._following.state_dict(),
-            "links": list(self._links or ()),
-            "kind": list(self._kind),
-            "shown": list(self._shown),
-        }
-
-    def adopt(self, saved: str, size: int, steps: int, state: Mapping[str, Any] | None) -> None:
-        """See `Choosing`. A checkpoint without a state keeps its method to the end."""
-        method = method_from_repr(saved, map(load_method, ("auto", *ADVISED)))
-        if method is None:
+    def adopt(self, saved: str, size: int, steps: int) -> None:
+        """See `Choosing`. The rounds that an earlier release has chosen stay to the end."""
+        method = method_from_repr(saved, map(load_method, _STORED))
+        if method is None or not self._may_resume(method):
             return
         if method != self._first.method or self.pending:
             self._switch(method)
-            self._local_steps = size > 1 and steps > 0 and not method.exact
-            undecided = isinstance(method, Auto) or (method.exact and steps < TIMED_STEPS)
-            self.pending = undecided or self._comm.size == 1
-            if not self.pending:
+            has_parted = size > 1 and steps > 0 and not method.exact
+            self._are_apart = has_parted or isinstance(method, Continuous)
+            is_undecided = isinstance(method, Auto) or steps < TIMED_STEPS
+            is_undecided &= isinstance(method, Auto | SSGD) or chooses_pace(method)
+            self.pending = is_undecided or self._comm.size == 1
+            if isinstance(self._asked, Auto) and not self.pending:
                 self._say(f"auto resumes with the checkpoint's method, {saved}")
-        self._following = None
+        self._is_reviewing = False
         if not self.pending:
             self._stop_loading()
-        if state is not None and not self.pending:
-            self._following, self._kind = following_from(state["following"]), Kind(*state["kind"])
-            self._links = state["links"] or None if size == self._comm.size else None
-            self._shown = list(state["shown"])
-            self._drift.restart(steps)
-            self._restart_timer(steps)
+            self._begin_reviews(steps)
+
+    def _may_resume(self, method: Method) -> bool:
+        own = self._first.method
+        if isinstance(self._asked, Auto):
+            return True
+        if not isinstance(method, Continuous) or not isinstance(own, Continuous):
+            return False
+        has_changed_pace = (self._asked.pace, method.pace) == ("auto", "speed")
+        return method == own or (has_changed_pace and replace(own, pace="speed") == method)
 
     def shown(self) -> None:
         """See `Choosing`."""
-        if self._following is not None:
+        if self._is_reviewing:
             self._timer.pause()
-        if self._following is not None and self._first.steps not in self._shown[-1:]:
-            self._shown.append(self._first.steps)
 
     def follow_shares(self, factor: float | None) -> None:
         """See `Choosing`."""
-        if factor is None and self._batch_factor is not None and self._following is not None:
-            self._following.postponed = "the batches are equal again"  # so steps may go by speed
         self._batch_factor = factor
         if self.pending and not self._timer.seconds:
             self._timed_factor = factor or 1.0
 
+    # The first steps.
+
     def on_forward(self) -> None:
         """See `Choosing`. Evaluating, logging and saving between two steps aren't timed."""
-        skipped = self._surveyed and not self._stepped
-        if self.pending and (skipped or not self._in_step):
+        has_skipped = self._has_surveyed and not self._stepped
+        if self.pending and (has_skipped or not self._is_in_step):
             self._first.wait_for_device()
             self._timer.begin()
-            self._in_step, self._surveyed = True, False
+            self._is_in_step = True
+            self._has_surveyed = False
 
     def before_step(self) -> None:
-        """See `Choosing`."""
+        """See `Choosing`. The first steps are exact for as long as the rule might advise that."""
         if self.pending and self._comm.size == 1:  # resumed from several ranks
             self.pending = False
-            self._switch(self._auto)
-        if self._watches_drift(self._first.method.period):
-            self._drift.before_step()
-        if not self.pending or self._local_steps or self._surveyed:
+            self._switch(self._asked)
+        if not self.pending or self._has_surveyed or isinstance(self._first.method, Continuous):
             return
         self._first.wait_for_device()
-        self._surveyed, seconds = True, self._timer.elapsed()
-        # Twice the time: one quick step shouldn't rule exact training out.
+        self._has_surveyed = True
+        seconds = self._timer.elapsed()
         with self._first.aside():
-            if survey := self._survey(2 * seconds):
-                situation, spare_bytes = survey
-                best = self._advise(replace(situation, by_speed=False), spare_bytes).best
-                self._local_steps = best.every > 1
-                method = (
-                    self._auto if self._local_steps else build_method(best.method, best.settings)
-                )
-                self._switch(method, keep_model=self._local_steps and spare_bytes > 8)
+            # Twice the time: one quick step shouldn't rule exact training out.
+            if advice := self._advise(2 * seconds, may_go_by_speed=False):
+                self._follow(advice)
         self._timer.begin(ago=seconds)
 
     def after_step(self, loop: Loop) -> None:
         """See `Choosing`."""
         self._stepped.add(loop)
-        whole = len(self._stepped) == len(self._loops)
-        if self._following is not None:
-            if whole:
-                self._stepped = set()
-                self._drift.after_step()
-                self._timer.end()
-            if not self._first.in_rounds:
-                self.after_round()
+        if len(self._stepped) < len(self._loops):
             return
-        if not (self.pending and whole):
+        self._stepped = set()
+        if self.pending:
+            self._time_first_step()
             return
+        if self._is_reviewing and not self._first.method.follows_speed:
+            self._timer.end()
+        if isinstance(self._first.method, Continuous):
+            self._watch_rounds()
+            if self._signs.is_watching:
+                self._signs.add(max((x.flat.grad_P for x in self._loops), key=len))
+        if not self._first.method.follows_speed:
+            self.after_round()
+
+    def _time_first_step(self) -> None:
         self._first.wait_for_device()
         self._timer.end()
-        self._in_step, self._surveyed, self._stepped = False, False, set()
+        self._is_in_step = False
+        self._has_surveyed = False
         if len(self._timer.seconds) < TIMED_STEPS:
             return
         self._stop_loading()
+        # The median of the last five ignores up to four slow steps of warm-up.
+        seconds = self._timer.median(5) * (self._batch_factor or 1.0) / self._timed_factor
         with self._first.aside():
-            # The median of the last five ignores up to four slow steps of warm-up.
-            growth = (self._batch_factor or 1.0) / self._timed_factor
-            if survey := self._survey(self._timer.median(5) * growth):
-                self._choose(*survey)
+            if advice := self._advise(seconds):
+                self.pending = False
+                self._follow(advice)
+                self._announce(advice)
+                self._begin_reviews(self._first.steps)
+
+    def _announce(self, advice: Advice) -> None:
+        situation = advice.situation
+        gain = _gain_by_speed(situation.step_times)
+        if isinstance(self._asked, Auto):
+            text = advice.announcement
+        elif situation.by_speed:
+            text = f"faster ranks take more steps, which is up to {gain:.1f} times as fast."
+        else:
+            text = ""
+        is_hindered = self.pacing_hint and self._asked.pace != "equal" and not self._batch_factor
+        if gain >= _UNEVEN and is_hindered:
+            text += f" Steps by speed would be {gain:.1f} times as fast: {self.pacing_hint}."
+        if text:
+            self._say(text.strip())
 
     def leave(self) -> None:
         """See `Choosing`."""
-        if not self._left:
-            self._left = True
+        if not self._has_left:
+            self._has_left = True
             self._gather.leave()
+            self._reviews.leave()
             self._give_up()
 
-    def after_round(self) -> None:
-        """See `Choosing`. Holds a review if one is due."""
-        following, counts = self._following, [loop.steps for loop in self._loops]
-        if following is None or (steps := min(counts)) < following.review:
-            return
-        change = self._drift.read() if self._watches_drift(0) else []
-        self._drift.restart(steps)
-        times = self._read_timer(steps)
-        own = Report(max(counts) == steps, *times, self._shown, self._length(), change)
-        reports, self._shown = [Report(*each) for each in self._gather.share(list(own))], []
-        if len(reports) < self._comm.size or not all(each.aligned for each in reports):
-            self._following = None  # no step is left at which all could change together
-            return
-        following.see(reports)
-        reason, following.postponed = following.postponed, ""
-        # A resumed run may be past the review, and so inside a round.
-        if steps == following.review and following.worth_choosing(reports, steps):
-            length, every = following.length or max(steps, ASSUMED_STEPS), self._first.method.period
-            drifted = following.follow_drift(reports, every, length)
-            with self._first.aside():
-                self._review(following, reports, drifted or reason)
-            self._say_if_too_long(following, drifted)
-        following.plan_review(self._first.method, steps)
-        if own.step:
-            self._restart_timer(steps)
-        self._timer.pause()
-
-    def _restart_timer(self, steps: int) -> None:
-        self._timer.clear()
-        self._timed_since = steps
-
-    def _read_timer(self, steps: int) -> tuple[float, float]:
-        """The `step` and `waited` of a `Report`. These steps haven't waited for an accelerator."""
-        count = steps - self._timed_since
-        if count < LEAST_STEPS or not self._timer.seconds:
-            return 0.0, 0.0
-        return max(self._timer.mean(), 1e-9), self._timer.waited / count
-
-    def _watches_drift(self, before: int) -> bool:
-        """Whether the next review is at most so many steps away, and is to judge the drift. How far
-        adapters or embeddings move says little about the loss."""
-        first, following, kind = self._first, self._following, self._kind
-        if following is None or kind is None or kind.adapters or kind.embeddings:
-            return False
-        return not first.method.traits.lockstep and first.steps + before >= following.review
-
-    def _say_if_too_long(self, following: Following, drifted: str) -> None:
-        """Say what `auto` can't mend by shorter rounds."""
-        if not drifted or not following.longest:
-            return
-        exact = method_words("ssgd")
-        if following.unlike:
-            self._say(
-                "the ranks drift apart in the same direction each round, as when their data "
-                "differ. Even short rounds may then end 10 % and more above DDP's loss. Mix the "
-                f"data among the ranks, or start again with {exact}"
-            )
-        elif self._first.method.period > following.longest and not following.postponed:
-            self._say(
-                f"the weights drift too far apart in rounds of more than {following.longest} "
-                "steps, and auto can't change to such short ones. If the final loss matters more "
-                f"than the time, start again with {exact} or a lower learning rate"
-            )
-
-    def _review(self, following: Following, reports: Sequence[Report], reason: str) -> None:
-        """Ask the rule again if the reports depart from what it was told. Blocks."""
-        steps, links = self._first.steps, self._links
-        times = following.new_step_times(reports)
-        shown = following.shown_fields(steps, self.by_rounds)
-        in_doubt = following.link_in_doubt(reports, steps)
-        new_moments = following.shown_differs(shown)
-        known = times or following.step_times
-        if len(known) != self._comm.size or not (reason or in_doubt or times or new_moments):
-            return
-        self._links, following.asked = None if in_doubt else links, shown
-        if not (survey := self._survey(known[self._comm.rank])):
-            return
-        ratio = survey[0].exchange / max(links[2], 1e-9) if links else 1.0
-        if not (0.8 < ratio < 1.25 or reason):
-            reason = f"the link has become {'slower' if ratio > 1 else 'faster'}"
-        elif not reason:
-            reason = "the times of the steps have changed" if times else "the link was timed again"
-            if new_moments and not times:
-                reason = "the script's evaluations and checkpoints are known"
-        self._choose_again(following, *survey, reason)
-
-    def _choose_again(
-        self, following: Following, at: Situation, spare_bytes: float, reason: str
-    ) -> None:
-        method, steps = self._first.method, self._first.steps
-        advice = advise(at, lambda option: self._may_follow(option, at.steps or 0, spare_bytes))
-        at, best = advice.situation, advice.best
-        options = options_for(at, [method.period])
-        current = next((x for x in options if build_method(x.method, x.settings) == method), None)
-        chosen = build_method(best.method, best.settings) if best.machines > 1 else method
-        too_long = 0 < following.longest < method.period
-        if chosen == method or not (too_long or is_better(best, current)):
-            following.expect(at, current or best, changed=False)
-        elif _apart(method) and chosen.agrees_after_rounds and steps % chosen.period == 0:
-            following.postponed = reason  # it would take the ranks' models for equal now
-        else:
-            self._switch(chosen)
-            self._local_steps, self.speeds = best.method != "ssgd", [1 / x for x in at.step_times]
-            following.changes += 1
-            following.expect(at, best, changed=True)
-            opening = f"after step {steps} {reason}, so auto changes to"
-            self._say(advice.announce(opening, by_table=not following.longest))
-            if method.traits.lockstep:
-                self._first.cautions.begin(self._first.model)
-
-    def _may_follow(self, option: Option, length: int, spare_bytes: float) -> bool:
-        """Whether the method at work can be changed to an option, at a review."""
-        method, steps = self._first.method, self._first.steps
-        if option.method == "alone":
-            return True  # it is advised only if nothing else is allowed
-        if option.method == "ssgd":
-            return method.traits.lockstep
-        if self._following is not None and 0 < self._following.longest < option.every:
-            return False
-        if "lr_scale" in option.settings and not self._has_rate():
-            return False
-        # A loop that deals out its steps can't go back, and a sparse method's error memory holds
-        # much of what the ranks have learnt.
-        if (method.paced and "pace" not in option.settings) or (
-            isinstance(method, SparseLoCo) and option.method != "sparseloco"
-        ):
-            return False
-        if _apart(method) and option.method != "streaming":
-            later = steps + method.period // getattr(method, "fragments", 1)
-            if steps % option.every == later % option.every == 0:
-                return False
-        if self.by_rounds and "pace" in option.settings:  # its last round is a whole one
-            beyond = -length % method.period if method.paced else 0
-            if -length % option.every > max(beyond, length / 50):
-                return False
-        return option.host_bytes <= spare_bytes
-
-    def _has_rate(self) -> bool:
-        return all(peak_rate(loop.optimizer) for loop in self._loops)
-
     def _give_up(self) -> None:
-        pending, self.pending, self._following = self.pending, False, None
-        if pending and self._timer.seconds:
-            how = "averages the models" if self._local_steps else "averages the gradients"
+        was_pending, self.pending = self.pending, False
+        self._is_reviewing = False
+        if was_pending and self._timer.seconds and isinstance(self._asked, Auto):
+            how = "averages the models" if self._are_apart else "averages the gradients"
             self._say(f"auto {how}: a rank's loop ended before {TIMED_STEPS} steps were timed")
 
-    def _choose(self, situation: Situation, spare_bytes: float) -> None:
-        self.pending, self.speeds = False, [1 / seconds for seconds in situation.step_times]
-        advice = self._advise(situation, spare_bytes)
-        text = advice.announcement
-        paced = self._advise(replace(situation, by_speed=True), spare_bytes).best
-        if (gain := advice.best.step_time / paced.step_time) > 1.15 and self._is_hindered:
-            text += f" Steps by speed would be {gain:.1f} times as fast: {self.pacing_hint}."
-        if situation.steps is None and (advice.best.every > 1 or advice.faster):
-            setting = worded(code="steps=N", flags="--method auto:steps=N")
-            text += f" The training's length is unknown: pass {setting} for a better choice."
-        self._switch(build_method(advice.best.method, advice.best.settings))
-        steps = self._first.steps
-        self._local_steps = advice.best.method != "ssgd"
-        self._following = Following(shown_since=steps, known=list(situation.shown_every))
-        self._following.expect(advice.situation, advice.best, changed=True)
-        self._following.plan_review(self._first.method, steps)
-        self._restart_timer(steps)
-        self._drift.restart(steps)
-        self._say(text)
-        self._first.cautions.begin(self._first.model)
+    # The rule.
 
-    @property
-    def _is_hindered(self) -> bool:
-        may_go_by_speed = self._auto.pace != "equal" and self._batch_factor is None
-        return bool(self.pacing_hint) and may_go_by_speed
-
-    def _advise(self, situation: Situation, spare_bytes: float) -> Advice:
-        has_model = all(loop.worker.models for loop in self._loops)
-        has_rate = self._has_rate()
-
-        def allowed(option: Option) -> bool:
-            if "lr_scale" in option.settings and not has_rate:
-                return False
-            if self._local_steps and (
-                option.method == "ssgd" or (option.host_bytes and not has_model)
-            ):
-                return False
-            return option.host_bytes <= spare_bytes + 4 * has_model
-
-        return advise(situation, allowed)
-
-    def _switch(self, method: Method, keep_model: bool = False) -> None:
-        for loop in self._loops:
-            state = vars(loop.worker.state)
-            if not (hasattr(method, "outer_lr") or getattr(method, "narrow", False)):
-                state.clear()
-            if keep_model:
-                loop.flat.pull()
-                loop.worker.remember_model("theta", on_host=True)
-            loop.switch(method, rules_for(method, *self._rules))
-            for name in set(vars(loop.worker.state)) - set(loop.worker.over_ranks):
-                delattr(loop.worker.state, name)  # of the method before
-
-    def _survey(self, seconds: float) -> tuple[Situation, float] | None:
-        """All ranks' measurements, and the least spare host memory in bytes a parameter. None if
-        a rank's loop has ended. Blocks."""
-        first, vectors = self._first, [loop.flat.params_P for loop in self._loops]
-        numel, nbytes = sum(map(len, vectors)), sum(x.nbytes for x in vectors)
-        optimizers, following = [loop.optimizer for loop in self._loops], self._following
-        kind = self._kind or kind_of(first.model, optimizers, numel)
-        peak = max(kind.peak, *map(peak_rate, optimizers))
-        state = (x for loop in self._loops for x in vars(loop.worker.state).values())
-        room = _spare_memory() + (sum(x.nbytes for x in state) if following else 0)
-        # Layers may have been unfrozen.
-        links = self._links if self._links and self._links[0] == nbytes else None
-        read = 0.0 if links else _time_byte(self._comm, 4 * numel)
-        own = [seconds, read, room, self._length(), self.pacing_hint, peak, kind.size]
-        own += [list(self.shown_every), list(self.gathered_every), self._batch_factor]
+    def _advise(self, seconds: float, may_go_by_speed: bool = True) -> Advice | None:
+        """Ask the rule, given this rank's step time. None if a rank's loop has ended. Blocks."""
+        vectors = [loop.flat.params_P for loop in self._loops]
+        numel = sum(map(len, vectors))
+        nbytes = sum(vector.nbytes for vector in vectors)
+        own = [seconds, spare_host_memory(), self._length(), self.pacing_hint, self._batch_factor]
         reports = self._gather.share(own)
         if len(reports) < self._comm.size:
             self._give_up()
             return None
-        times, reads, spare, lengths, hints, peaks, sizes, shown, gathered, factors = zip(
-            *reports, strict=True
-        )
-        comm = self._comm
-        if links is None:
-            if self._kind is not None:
-                kind = kind_of(first.model, optimizers, numel)
-            latency, exchange = time_all_reduce(comm, nbytes)
-            # A stall in this probe must not make the link between the hosts seem free.
-            inside = min(_time_inside(comm, nbytes), max(exchange - latency, 0.0) / 2)
-            self._links = links = nbytes, latency, exchange, max(reads), inside
-        self._kind = kind._replace(peak=max(peaks), size=min(sizes))
-        _, latency, exchange, byte_time, inside = links
-        periods, rate = ((), 0.0) if following is None else following.asked
-        # A Trainer tells its length, and ends the method before it evaluates and saves. Other
-        # scripts around DDP save while the method is at work.
-        length = max(lengths)
-        at_end = first.inside_ddp and (self.by_rounds or not first.length.told)
+        times, spare, lengths, hints, factors = zip(*reports, strict=True)
+        times = tuple(max(step_time, 1e-9) for step_time in times)
+        if isinstance(self._asked, Continuous):  # its own traffic would disturb the probes
+            link = Link(nbytes)
+        elif self._link is None or self._link.nbytes != nbytes:  # layers may have been unfrozen
+            link = self._link = time_link(self._comm, nbytes, codes_on_cpu=vectors[0].is_cpu)
+        else:
+            link = self._link
+        is_free = may_go_by_speed and self._asked.pace != "equal" and not any(hints + factors)
         situation = Situation(
-            step_times=tuple(max(step_time, 1e-9) for step_time in times),
+            step_times=times,
             num_params=numel,
             value_bytes=nbytes / numel,
-            latency=latency,
-            exchange=exchange,
-            pass_time=byte_time * 4 * numel,
-            by_speed=self._auto.pace != "equal" and not (any(hints) or self._batch_factor),
-            hosts=comm.hosts,
-            inside=inside,
-            varying=not comm.simulated,
-            shown_every=(*shown[0], *periods),
-            shown_at_end=at_end or any(length and length % period == 0 for period in periods),
-            shown_inside=0.0 if self.by_rounds else rate,
-            shown_after_rounds=rate if self.by_rounds else 0.0,
-            gathered_every=tuple(gathered[0]),
+            latency=link.latency,
+            exchange=link.exchange,
+            inside=link.inside,
+            pass_time=link.byte_time * 4 * numel,
+            steps=max(lengths) or None,
+            by_speed=is_free and _gain_by_speed(times) >= _UNEVEN,
+            hosts=self._comm.hosts,
             batch_factors=factors if all(factors) else (),
-            **self._kind.fields(length or None),
         )
-        return situation, min(spare) / numel
+        if self._are_apart:
+            return advise(situation, lambda option: option.method != "ssgd")
+        return advise(situation, lambda option: option.host_bytes * numel <= min(spare))
+
+    def _follow(self, advice: Advice) -> None:
+        """Train by the advised method from now on. All ranks call. Blocks."""
+        situation = advice.situation
+        method = self._first.method
+        if advice.best.method == "ssgd":
+            method = method if method.exact else SSGD()
+        else:
+            if isinstance(self._asked, Auto):
+                method = self._fitted(situation.steps or 0)
+            assert isinstance(method, Continuous)
+            method = replace(method, pace="speed" if situation.by_speed else self._asked.pace)
+            self._are_apart = True
+            self._longest_round = 2 * advice.best.every if advice.warning else LONGEST_ROUND
+        self.speeds = [1 / seconds for seconds in situation.step_times]
+        if method != self._first.method:
+            self._switch(method)
+
+    def _fitted(self, steps: int) -> Method:
+        """`continuous` with the settings of its bare name."""
+        first = self._first
+        facts = facts_of(first.model, [loop.optimizer for loop in self._loops], self._comm.size)
+        rate = self._gather.share(facts.rate)[0]  # the ranks' weights may differ by now
+        for loop in self._loops:
+            loop.cautions.facts = replace(facts, steps=steps, rate=rate)
+        return fitted(Continuous, first.cautions.facts)
+
+    def _switch(self, method: Method) -> None:
+        for loop in self._loops:
+            if method.exact:
+                vars(loop.worker.state).clear()
+            loop.switch(method, rules_for(method, *self._rules))
+            for name in set(vars(loop.worker.state)) - set(loop.worker.over_ranks):
+                delattr(loop.worker.state, name)  # of the method before
+        self._counted = self._first.steps, 0
 
     def _length(self) -> int:
         """Steps of the whole training; 0 if unknown."""
-        first = self._first
-        if known := self._auto.steps or first.length.told:
-            return known
-        if self._following is not None:
-            return self._following.length if self._following.length >= first.steps else 0
-        return first.length.scheduled() if len(self._timer.seconds) >= TIMED_STEPS else 0
+        length = self._first.length
+        asked = self._asked.steps if isinstance(self._asked, Auto) else 0
+        return asked or length.told or length.scheduled()
+
+    # A run that changes.
+
+    def _begin_reviews(self, steps: int) -> None:
+        self._is_reviewing = isinstance(self._first.method, SSGD | Continuous)
+        self._reviews.restart(steps)
+        self._timer.clear()
+        self._counted = steps, rounds_of(self._first.worker)
+
+    def after_round(self) -> None:
+        """See `Choosing`. Holds a review if one is due."""
+        reviews, timer = self._reviews, self._timer
+        counts = [loop.steps for loop in self._loops]
+        if not self._is_reviewing or min(counts) < reviews.due:
+            return
+        own = Report(
+            steps=counts[0] if len(set(counts)) == 1 else -1,
+            step_time=timer.mean() if timer.seconds else 0.0,
+            waited=timer.waited / max(len(timer.seconds), 1),
+            is_hindered=bool(self.pacing_hint),
+            signs=self._signs.read(),
+        )
+        with self._first.aside():
+            is_watching = self._are_apart and self._signs.is_watching
+            if reports := reviews.hold(own, min(counts), is_watching):
+                self._review(reports)
+        timer.clear()
+
+    def _review(self, reports: Sequence[Report]) -> None:
+        if self._signs.shows_other_data([report.signs for report in reports]):
+            self._say(
+                "the ranks' gradients keep pulling in different directions, as when their data "
+                "differ. Local steps may then end 10 % and more above DDP's loss. Mix the data "
+                f"among the ranks, or start again with {method_words('ssgd')}"
+            )
+        method = self._first.method
+        times = [report.step_time for report in reports]
+        if method.follows_speed or not all(times):
+            return
+        # Ranks also wait for a slower rank, but that rank waits only for the link.
+        waited = min(report.waited for report in reports)
+        is_slow = method.exact and waited > max(_SLOW_WAITS * max(times), 2 * self._usual_wait)
+        is_hindered = self._batch_factor or any(report.is_hindered for report in reports)
+        is_uneven = self._asked.pace != "equal" and _gain_by_speed(times) >= _UNEVEN
+        has_doubts = is_slow or (is_uneven and not is_hindered)
+        is_confirmed, self._had_doubts = has_doubts and self._had_doubts, has_doubts
+        if not is_confirmed:
+            return
+        if is_slow:
+            self._link = None
+            self._usual_wait = waited  # whatever the probes find
+        if advice := self._advise(times[self._comm.rank]):
+            self._follow(advice)
+        if advice and self._first.method != method:
+            cause = "the link has become slower" if is_slow else "the ranks' speeds differ"
+            opening = f"after step {self._first.steps} {cause}, so"
+            if method.exact:
+                self._say(advice.announce(f"{opening} auto changes to"))
+            else:
+                self._say(f"{opening} faster ranks take more steps")
+
+    def _watch_rounds(self) -> None:
+        """Say when the rounds of `continuous` have grown long. Each rank counts them by itself."""
+        steps, rounds = self._first.steps, rounds_of(self._first.worker)
+        began, before = self._counted
+        if steps - began < _WATCHED_STEPS and rounds >= before:
+            return
+        self._counted = steps, rounds
+        length = (steps - began) / (rounds - before + 1) if rounds >= before else 0
+        if length > self._longest_round and not self._comm.rank:
+            self._longest_round = 2 * length
+            self._say(
+                f"by step {steps} the link allows only one average in {length:.0f} steps, so the "
+                f"loss may end more than {TOLERANCE:g} % above DDP's. Use a faster link, or "
+                f"{method_words('ssgd')} if the loss matters more than time"
+            )
 
     def _say(self, text: str) -> None:
         self._first.say(text)
 
 
-def _apart(method: Method) -> bool:
-    """Whether the ranks' models differ at a review."""
-    return not (method.traits.lockstep or method.agrees_after_rounds)
-
-
-def _time_inside(comm: Comm, nbytes: int) -> float:
-    """Seconds of an all-reduce inside the slowest host, without its latency. Blocks."""
-    if (levels := levels_of(comm)) is None:
-        return 0.0
-    several = levels.inside.size > 1
-    latency, seconds = time_all_reduce(levels.inside, nbytes) if several else (0.0, 0.0)
-    return slowest(comm, max(seconds - latency, 0.0))
-
-
-def _time_byte(comm: Comm, nbytes: int) -> float:
-    """Seconds in which this host reads a byte of a vector of `nbytes`, which may be too
-    large for the processor's cache."""
-    x, times = torch.ones(min(max(nbytes // 4, 1 << 20), 1 << 25), device="cpu"), []
-    for _ in range(3):
-        began = comm.now()
-        x.sum()
-        comm.spend(Work(memory_bytes=x.nbytes))
-        times.append(comm.now() - began)
-    return min(times) / x.nbytes
-
-
-def _spare_memory() -> float:
-    """Bytes of host memory that this rank may take; infinite where the system doesn't say."""
-    total, available = memory_facts()
-    return 0.8 * available / int(os.environ.get("LOCAL_WORLD_SIZE", 1)) if total else math.inf
+def _gain_by_speed(step_times: Sequence[float]) -> float:
+    return max(step_times) / statistics.harmonic_mean(step_times)

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import math
+import os
 import weakref
 from typing import NamedTuple
 
 import torch
 
 from thinwire import collectives
-from thinwire.wire.base import Comm
-from thinwire.wire.hosts import ranks_by_host
+from thinwire.measure.host import memory_facts
+from thinwire.wire.base import Comm, Work
+from thinwire.wire.hosts import levels_of, ranks_by_host
 
 _PROBE_SECONDS, _PROBE_BYTES = 0.1, 16 << 20
 """A probe of the links grows until it reaches either."""
@@ -108,3 +110,63 @@ def slowest(comm: Comm, seconds: float) -> float:
 def _slowest_of(comm: Comm, times: list[float]) -> list[float]:
     by_rank = collectives.all_gather(comm, torch.tensor(times, device="cpu"))
     return torch.stack(list(by_rank)).amax(0).tolist()
+
+
+class Link(NamedTuple):
+    """What `auto` has timed, equal on all ranks. Times are seconds.
+
+    Attributes:
+        nbytes: the size of the trained weights.
+        latency: an all-reduce of a few bytes.
+        exchange: an all-reduce of the weights.
+        inside: the part of that which is spent inside the hosts.
+        byte_time: in which the slowest rank that codes beside its steps reads a byte.
+    """
+
+    nbytes: int
+    latency: float = 0.0
+    exchange: float = 0.0
+    inside: float = 0.0
+    byte_time: float = 0.0
+
+
+def time_link(comm: Comm, nbytes: int, codes_on_cpu: bool) -> Link:
+    """Time all that the rule needs to know of the links. All ranks call. Blocks.
+
+    Args:
+        comm: this rank's endpoint.
+        nbytes: the size of the trained weights.
+        codes_on_cpu: whether coding would take this rank's processor from its steps.
+    """
+    byte_time = slowest(comm, _time_byte(comm, nbytes) if codes_on_cpu else 0.0)
+    latency, exchange = time_all_reduce(comm, nbytes)
+    # A stall in this probe must not make the link between the hosts seem free.
+    inside = min(_time_inside(comm, nbytes), max(exchange - latency, 0.0) / 2)
+    return Link(nbytes, latency, exchange, inside, byte_time)
+
+
+def _time_inside(comm: Comm, nbytes: int) -> float:
+    """Seconds of an all-reduce inside the slowest host, without its latency. Blocks."""
+    if (levels := levels_of(comm)) is None:
+        return 0.0
+    several = levels.inside.size > 1
+    latency, seconds = time_all_reduce(levels.inside, nbytes) if several else (0.0, 0.0)
+    return slowest(comm, max(seconds - latency, 0.0))
+
+
+def _time_byte(comm: Comm, nbytes: int) -> float:
+    """Seconds in which this host reads a byte of a vector of `nbytes`, which may be too
+    large for the processor's cache."""
+    x, times = torch.ones(min(max(nbytes // 4, 1 << 20), 1 << 25), device="cpu"), []
+    for _ in range(3):
+        began = comm.now()
+        x.sum()
+        comm.spend(Work(memory_bytes=x.nbytes))
+        times.append(comm.now() - began)
+    return min(times) / x.nbytes
+
+
+def spare_host_memory() -> float:
+    """Bytes of host memory that this rank may take; infinite where the system doesn't say."""
+    total, available = memory_facts()
+    return 0.8 * available / int(os.environ.get("LOCAL_WORLD_SIZE", 1)) if total else math.inf

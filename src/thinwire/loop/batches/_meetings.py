@@ -119,7 +119,7 @@ class Meetings:
         if loop is None or not self._has_stepped:
             return self._steps
         # Where each rank's GradScaler decides by itself, a skipped step is none of the loop's.
-        skipped = 0 if loop.method.traits.synchronous else loop.decisions.skipped
+        skipped = 0 if loop.method.steps_together else loop.decisions.skipped
         return loop.steps + skipped - self.steps_before
 
     @property

@@ -85,12 +85,12 @@ class _Member:
     def may_step(self) -> bool:
         """Whether an empty step can be taken now."""
         is_busy = self.loop.state in (State.EXCHANGED, State.IN_METHOD)
-        return not (is_busy or self.loop.in_rounds or self.loop.body.overlap)
+        return not (is_busy or self.loop.steps_differ or self.loop.body.overlap)
 
     @property
     def skipped(self) -> float:
         """An estimate of the steps that the script has skipped, or has counted before others."""
-        return max(self.loop.passes // self._passes_per_step - self._steps, 0) + self.loop.lead
+        return max(self.loop.passes // self._passes_per_step - self._steps, 0)
 
 
 before_waiting: list[Callable[[], None]] = []

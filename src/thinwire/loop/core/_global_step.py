@@ -23,10 +23,12 @@ class GlobalStep:
 
     Attributes:
         has_gone_by_speed: whether any stretch of steps by speed has begun.
+        in_stretch: whether one is under way.
     """
 
     def __init__(self, runner: Callable[[], Runner], body: LoopBody, in_rounds: bool):
         self.has_gone_by_speed = False
+        self.in_stretch = False
         self._runner = runner
         self._body = body
         self._stride = None if in_rounds else 1
@@ -79,11 +81,13 @@ class GlobalStep:
             steps: the global steps of the stretch, if it has a fixed number.
         """
         self.has_gone_by_speed = True
+        self.in_stretch = True
         place = Place(self.done, stride, length=length or self._body.place.length)
         self._body.place = place if steps is None else place._replace(until=self.done + steps)
 
     def end_stretch(self) -> None:
         """All ranks are at the same step again."""
+        self.in_stretch = False
         self._body.place = Place(self.done, length=self._body.place.length)
 
     def tell_length(self, length: int) -> None:

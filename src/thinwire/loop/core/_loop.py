@@ -92,24 +92,14 @@ class Choosing(Protocol):
         pending: whether the first choice is still to come.
         pacing_hint: how the user can allow steps by speed; "" if the loop allows them.
         speeds: each rank's steps a second, as timed for the choice; empty if there was none.
-        shown_every: steps between the script's evaluations, and between its checkpoints.
-        gathered_every: steps between checkpoints for which rank 0 fetches every rank's state.
-        by_rounds: whether the script iterates over `tw.rounds()`.
     """
 
     pending: bool
     pacing_hint: str
     speeds: Sequence[float]
-    shown_every: Sequence[int]
-    gathered_every: Sequence[int]
-    by_rounds: bool
 
-    def state_dict(self) -> dict[str, Any] | None:
-        """What a checkpoint keeps beside the method, in plain values. Doesn't block."""
-
-    def adopt(self, saved: str, size: int, steps: int, state: Mapping[str, Any] | None) -> None:
-        """A checkpoint of `size` ranks is about to be loaded, with its method's `repr`, and with
-        its `state_dict` if it has one."""
+    def adopt(self, saved: str, size: int, steps: int) -> None:
+        """A checkpoint of `size` ranks is about to be loaded, with its method's `repr`."""
 
     def shown(self) -> None:
         """The script has asked for one model, maybe on this rank only. Doesn't block."""
@@ -162,14 +152,13 @@ class Loop:
         control: carries the ranks' control messages, beside the method's own exchange.
         decisions: what the ranks settle together before a step, such as skipping it.
         join: tells a rank whose loop has ended of the others' steps; None where none waits.
-        chooser: switches the method under `method="auto"`; otherwise None.
+        chooser: switches the method under `auto`, or the pace under `continuous`; otherwise None.
         fitting: settles the method of a bare name; otherwise None.
         is_settled: whether the method has its settings, and may begin its first step.
         cautions: warns of settings that harm the training.
         journal: takes the lines of the record and the progress display; None without either.
         servers: the byte meters of the parameter servers that run in this process.
         global_step: counts the steps, also where they go by speed.
-        lead: how many more steps this rank's script has been dealt than the slowest rank's.
         passes: training forward passes so far, where they are watched.
         length: knows the steps of the whole training, as far as they can be known.
         samples: the size of this rank's data set, if the script has given it.
@@ -207,7 +196,7 @@ class Loop:
         self.journal: Journal | None = None
         self.servers: list[Meter] = []
         self.length = TrainingLength(optimizer, comm.size, lambda: self.steps)
-        self.passes = self.lead = 0
+        self.passes = 0
         self.samples: int | None = None
         self.has_unequal_batches = False
         self.inside_ddp = False
@@ -269,6 +258,11 @@ class Loop:
         """Whether steps come in rounds by speed. An unedited script takes equal ones in between."""
         return self.method.paced and not self.body.in_step
 
+    @property
+    def steps_differ(self) -> bool:
+        """Whether the ranks are taking different numbers of steps, in rounds or on demand."""
+        return self.in_rounds or (self.global_step.in_stretch and not self.body.in_step)
+
     # The beginning.
 
     def begin(self) -> None:
@@ -291,7 +285,7 @@ class Loop:
                 self.body.served.append(ServedBody(self.flat, self._plan, self.optimizer))
         if self.is_settled:
             self._start_servers()
-        if self.comm.size > 1 and self.method.traits.synchronous and not self.method.paced:
+        if self.comm.size > 1 and self.method.steps_together and not self.method.paced:
             self.join = start_join(self.comm, lambda: settings_of(self.optimizer))
         if self.method.weighs_by_data:
             self.decisions.before_first_step.append(self._share_data_sizes)
@@ -353,42 +347,35 @@ class Loop:
             if self.comm.rank == 0:
                 tell(f"{type(self.method).__name__} weighs the ranks by their samples: {sizes}")
 
-    def expect(
-        self, steps: float, pacing_hint: str | None = None, shown_every: Sequence[int] = ()
-    ) -> None:
-        """Learn the training's length, whether it can go by speed, and when it needs one model on
-        all ranks (see `Choosing`)."""
+    def expect(self, steps: float, pacing_hint: str | None = None) -> None:
+        """Learn the training's length, and whether it can go by speed (see `Choosing`)."""
         self.length.tell(steps)
         if self.fitting is not None:
             self.fitting.fit(self)
         self.cautions.length(steps)
         if self.chooser is not None and pacing_hint is not None:
-            self.chooser.pacing_hint, self.chooser.shown_every = pacing_hint, shown_every
+            self.chooser.pacing_hint = pacing_hint
 
     def choose(self) -> None:
         """Let `auto` settle this step's method, before the gradient is touched. May block."""
         if self.chooser is not None:
             self.chooser.before_step()
 
-    def choice(self) -> dict[str, Any] | None:
-        """What `auto` keeps in a checkpoint; see `Choosing`."""
-        return None if self.chooser is None else self.chooser.state_dict()
-
-    def adopt(self, saved: str, size: int, steps: int, state: Mapping[str, Any] | None) -> None:
+    def adopt(self, saved: str, size: int, steps: int) -> None:
         """Let `auto` or a bare name take the method of a checkpoint; see `Choosing`."""
         if self.fitting is not None:
             self.fitting.adopt(saved)
         if self.chooser is not None:
-            self.chooser.adopt(saved, size, steps, state)
+            self.chooser.adopt(saved, size, steps)
 
     def switch(self, method: Method, rules: GradientRules) -> None:
-        """Continue by another synchronous method that works at the step. All ranks call."""
+        """Continue by another method without a server that works at the step. All ranks call."""
         self.method, self._rules = method, rules
         if self.in_rounds:
             self.global_step.wait_for_round()
         else:
             self.global_step.count_each()
-        self.cautions.follow(method, guessed=self.chooser is not None and not self.length.told)
+        self.cautions.follow(method)
         self.body.after_exchange = self._in_lockstep if method.traits.lockstep else []
         self.body.weighs_updates = takes_local_steps(method)
         self.decisions.follow(method)
@@ -567,7 +554,7 @@ class Loop:
             if self.journal is not None and not self.comm.simulated:
                 self.journal.see_loss(self._loss)
             self._loss = None
-        if self.join is not None and not self.in_rounds:
+        if self.join is not None and not self.steps_differ:
             self.join.begin(self.steps + 1)
         self._advance_step(request)
 
@@ -691,7 +678,7 @@ class Loop:
     def compare_steps(self, steps: int) -> None:
         """Refuse to resume a synchronous method at unequal steps. All ranks call. Blocks."""
         counts = self.control.share(steps, "resumed steps")
-        if len(set(counts)) > 1 and self.method.traits.synchronous:
+        if len(set(counts)) > 1 and self.method.steps_together:
             raise InputError(f"the ranks' checkpoints are from different steps, by rank: {counts}")
 
     def restart(self, steps: int, state: Mapping[str, Any], rng: Any, shared_rng: Any) -> None:
@@ -701,7 +688,7 @@ class Loop:
 
     def unfreeze(self) -> None:
         """Take in parameters that have become trainable. All ranks call, at the same step."""
-        between_rounds = self.global_step.stride is None or self.body.in_step
+        between_rounds = self.global_step.stride is None or not self.steps_differ
         if not can_unfreeze(self.method, between_rounds=between_rounds):
             refuse_unfreezing(self.method, self._how_to_begin_again())
         if self.comm.size > 1 and (created := self._changes.created()):
@@ -721,8 +708,8 @@ class Loop:
     @property
     def ends_at_rest(self) -> bool:
         """Whether `finish` would leave the weights alone until `before_last_exchange`."""
-        traits, resting = self.method.traits, self.state not in (State.EXCHANGED, State.CLOSED)
-        return resting and traits.synchronous and traits.kind == "at-step"
+        resting = self.state not in (State.EXCHANGED, State.CLOSED)
+        return resting and self.method.steps_together and self.method.traits.kind == "at-step"
 
     def finish(self) -> None:
         """Run the program to its end, together with the other ranks. Blocks.

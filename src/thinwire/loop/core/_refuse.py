@@ -167,7 +167,7 @@ def why_not_in_loops(method: Method, size: int) -> str:
             f"{name} blocks ranks at different steps, so a script would hang at its next barrier. "
             "Use adsp, ashl or ssp, or train with thinwire serve"
         )
-    if not (method.num_servers or method.equal_steps or method.paced):
+    if not (method.num_servers or method.equal_steps or method.follows_speed):
         return f"{method}: this method can't take steps by speed in a script's loop. " + worded(
             code="Use equal steps, or diloco or localsgd with tw.rounds()",
             flags="Leave pace=speed out of --method",

@@ -118,7 +118,7 @@ class StepAgreement:
         """Decide as this method needs from now on. All ranks call, between two steps."""
         several, before = self._comm.size > 1, self._synchronized
         repeats = method.paced and not self._counts_skipped
-        self._synchronized = method.traits.synchronous and not repeats and several
+        self._synchronized = method.steps_together and not repeats and several
         self._local = self._synchronized and _steps_locally(method)
         self._sums_scaled = method.exact and method.traits.kind == "overlapped"
         self._lockstep = method.traits.lockstep and several

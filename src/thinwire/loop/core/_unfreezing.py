@@ -20,12 +20,13 @@ from thinwire.worker import Worker
 
 def can_unfreeze(method: Method, between_rounds: bool) -> bool:
     """Whether all ranks of a method can change their layers at one and the same point."""
-    return method.traits.resumable and (method.equal_steps or (method.paced and between_rounds))
+    meets = method.follows_speed and method.steps_together and between_rounds
+    return method.traits.resumable and (method.equal_steps or meets)
 
 
 def refuse_unfreezing(method: Method, begin_again: str) -> NoReturn:
     """Raise the InputError for a method that can't take in further parameters here."""
-    if method.paced:
+    if method.follows_speed and method.steps_together:
         why = "inside a round of steps by speed"
         instead = worded(
             code='Unfreeze between two rounds, use pace="equal"',

@@ -6,7 +6,7 @@
 The first steps are as under DDP. They show that the pass trains, and how many batches make a step.
 Whole steps are dealt, so the script's accumulation stays in phase. What is left for an incomplete
 step stays with its rank. At the end all ranks are at the same global step, where the script can
-evaluate and save their mean. On demand, the first meeting only compares the loaders after their
+evaluate and save their mean. The first meeting only compares the loaders after their
 very first step, and a rank waits for what the others have seen since only if it has an obstacle.
 """
 
@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import copy
 import zlib
-from abc import ABC, abstractmethod
 from array import array
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from functools import partial
@@ -46,7 +45,7 @@ class Report(NamedTuple):
     data: dict[str, str]
 
 
-class AbstractEpochs(ABC):
+class Epochs:
     """The passes of a training over one loader, each from where the script has taken a step.
 
     Args:
@@ -71,6 +70,8 @@ class AbstractEpochs(ABC):
         self._is_watched = False
         self._schedule = Schedule(training.loops)
         self.dealer = Dealer(loader, comm.rank, comm.size)
+        self._to_compare: dict[str, str] = {}  # at the end of the pass
+        self._has_unread = False
         training.has_epochs = True
 
     def batches(self, own: Generator[Any, None, None], given: int, entered: int) -> Iterator[Any]:
@@ -83,17 +84,17 @@ class AbstractEpochs(ABC):
         """
         training, obstacle = self._training, ""
         self._given, self._collectives = given, entered
+        if not (yield from self._wait_for_method(own)):
+            return
         if not self._is_watched:
             obstacle = yield from self._watch(own)
-        if not (yield from self._wait_for_method(own, obstacle)):
-            return
         row = yield from self._first_row(obstacle)
         if training.refused:
             return
         own.close()
         vars(self.loader)["_iterator"] = None  # its persistent workers would idle beside ours
         if not (training.has_dealt or self._comm.rank):
-            name = "auto" if self._loop.chooser else type(self._loop.method).__name__
+            name = type(self._loop.method).__name__
             tell(f"{name} assigns the loader's batches by speed; each still comes once an epoch")
         self.has_dealt = training.has_dealt = training.busy = True
         try:
@@ -107,25 +108,27 @@ class AbstractEpochs(ABC):
             training.busy = False
             self.dealer.end_epoch()
 
-    def _wait_for_method(self, own: Iterator[Any], obstacle: str) -> Generator[Any, None, bool]:
-        """Yield own batches until the method can go by speed. Returns whether the ranks meet."""
-        yield from ()
-        return True
-
-    @abstractmethod
-    def _first_row(self, obstacle: str) -> Generator[Any, None, int]:
-        """The row from which all ranks deal, unless they refuse the training now. May block."""
-
-    @abstractmethod
-    def _deal(self, row: int, count: int) -> Iterator[Any]:
-        """Yield this rank's part of `count` global steps from a row on, and of the rows after."""
-
-    @abstractmethod
-    def _give_up(self) -> None:
-        """Some rank has left the pass."""
+    def _wait_for_method(self, own: Iterator[Any]) -> Generator[Any, None, bool]:
+        """Yield own batches until `auto` or `continuous` goes by speed, and tell them whether they
+        may. Returns whether the rest of the pass can be dealt."""
+        training, first, count = self._training, self._training.attempts, 0
+        while not training.deals:
+            is_regular = training.attempts == first + count // self._passes
+            is_regular |= self._given == self.length  # an epoch's last step may have fewer batches
+            if obstacle := self._late_obstacle() or ("" if is_regular else IRREGULAR):
+                training.refuse(obstacle)
+                return False
+            training.set_obstacle("")
+            if (batch := next(own, own)) is own:
+                return False
+            count += 1
+            self._given += 1
+            yield batch
+        return self._is_watched or self.length - self._given > WATCHED * self._passes
 
     def _watch(self, own: Iterator[Any]) -> Generator[Any, None, str]:
         """Yield the batches of a few more steps. Returns what keeps them from being dealt."""
+        self._arrive("", self._read_data() | {"batches of the first step": str(self._given)})
         training, first = self._training, self._training.attempts
         regular = self._is_watched = True
         for count, batch in zip(range(1, WATCHED * self._passes + 1), own, strict=False):
@@ -176,7 +179,10 @@ class AbstractEpochs(ABC):
 
     def _repeat(self, number: int) -> Iterator[Any]:
         row = number % (self.dealer.num_rows // self._passes) * self._passes
-        return self._step(self.dealer.take_own(range(row, row + self._passes)))
+        for loop in self._training.loops:
+            loop.global_step.count_to(loop.steps)
+        yield from self._step(self.dealer.take_own(range(row, row + self._passes)))
+        self._set_steps(self._loop.steps)
 
     def _arrive(self, obstacle: str, data: dict[str, str]) -> None:
         """Send this rank's report for the next meeting."""
@@ -208,20 +214,8 @@ class AbstractEpochs(ABC):
             (training.stop_dealing if training.has_dealt else training.refuse)(obstacle)
         return reports
 
-
-class EpochsOnDemand(AbstractEpochs):
-    """Under an asynchronous method."""
-
-    def __init__(self, training: Training, loader: Any, passes: int):
-        super().__init__(training, loader, passes)
-        self._to_compare: dict[str, str] = {}  # at the end of the pass
-        self._has_unread = False
-
-    def _watch(self, own: Iterator[Any]) -> Generator[Any, None, str]:
-        self._arrive("", self._read_data() | {"batches of the first step": str(self._given)})
-        return super()._watch(own)
-
     def _first_row(self, obstacle: str) -> Generator[Any, None, int]:
+        """The row from which all ranks deal, unless they refuse the training now. May block."""
         training = self._training
         if self.has_dealt:
             row = self._given % self._passes or self._passes
@@ -243,6 +237,7 @@ class EpochsOnDemand(AbstractEpochs):
         return row
 
     def _deal(self, row: int, count: int) -> Iterator[Any]:
+        """Yield this rank's part of `count` global steps from a row on, and of the rows after."""
         training, dealer = self._training, self.dealer
         training.set_in_step(False)
         if count:
@@ -260,7 +255,6 @@ class EpochsOnDemand(AbstractEpochs):
 
     def _take_steps(self, row: int, count: int) -> Iterator[Any]:
         steps, dealer, first = self._training.on_demand, self.dealer, self._loop.steps
-        assert steps is not None
         has_first = self._given > row  # the script has skipped the step before it
         dealer.cancel()
         load = partial(dealer.request, row, self._passes)
@@ -281,21 +275,16 @@ class EpochsOnDemand(AbstractEpochs):
         self._set_steps(first + count)
         self._schedule.end(count)
 
-    def _repeat(self, number: int) -> Iterator[Any]:
-        for loop in self._training.loops:
-            loop.global_step.count_to(loop.steps)
-        yield from super()._repeat(number)
-        self._set_steps(self._loop.steps)
-
     def _set_steps(self, steps: int) -> None:
         for loop in self._training.loops:
             loop.global_step.jump_to(steps)
             loop.global_step.count_each()
 
     def _give_up(self) -> None:
+        """Some rank has left the pass."""
         training = self._training
         training.refused = True
-        if training.on_demand is not None and not self._loop.closed:
+        if not self._loop.closed:
             training.on_demand.leave()
             training.peers.leave()
             training.left_early = True

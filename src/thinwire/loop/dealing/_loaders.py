@@ -11,8 +11,7 @@ from torch.utils.data import BatchSampler, DistributedSampler
 from thinwire._base.patching import patch
 from thinwire.loop.core._running import running
 from thinwire.loop.data._loaders import is_plain
-from thinwire.loop.dealing._auto_epoch import EpochsByRounds
-from thinwire.loop.dealing._epoch import AbstractEpochs, EpochsOnDemand, order_of
+from thinwire.loop.dealing._epoch import Epochs, order_of
 from thinwire.loop.dealing._source import why_loop_counts
 from thinwire.loop.dealing._training import WATCHED, Training
 from thinwire.loop.hooks._base import AbstractHook
@@ -28,7 +27,7 @@ class DealtLoaders:
     def __init__(self) -> None:
         self._trainings: dict[AbstractHook, Training] = {}
         self._training: Training | None = None
-        self._epochs: AbstractEpochs | None = None
+        self._epochs: Epochs | None = None
         self.undo = contextlib.ExitStack()
         self.undo.callback(patch("torch.utils.data.DataLoader.__iter__", self._iter))
         self.undo.callback(patch("torch.utils.data.DataLoader.__len__", self._len))
@@ -43,7 +42,7 @@ class DealtLoaders:
             hook.undo.callback(self._trainings.pop, hook)
             hook.undo.callback(lambda: self._epochs and self._epochs.dealer.close())
 
-    def _last_of(self, loader: Any) -> AbstractEpochs | None:
+    def _last_of(self, loader: Any) -> Epochs | None:
         last = self._epochs
         return last if last and last.has_dealt and last.loader is loader else None
 
@@ -74,14 +73,13 @@ class DealtLoaders:
             attempts, collectives = counts if training is before else (0, 0)
             if training is None or training.attempts == attempts:
                 continue
-            is_auto = training.on_demand is None
-            if obstacle := why_loop_counts(is_auto) or _why_not(training, loader, given):
+            is_strict = training.loops[0].chooser is not None
+            if obstacle := why_loop_counts(is_strict) or _why_not(training, loader, given):
                 for known in self._trainings.values():
                     known.set_obstacle(obstacle)
             elif not (training.refused or training.busy):
                 if self._epochs is None or self._epochs.loader is not loader:
-                    kind = EpochsByRounds if is_auto else EpochsOnDemand
-                    self._epochs = kind(training, loader, given)
+                    self._epochs = Epochs(training, loader, given)
                 yield from self._epochs.batches(own, given, collectives)
             break
         yield from own
@@ -104,7 +102,7 @@ class _Pass:
         return self._length
 
 
-def _by_dealer(last: AbstractEpochs) -> Generator[Any, None, None]:
+def _by_dealer(last: Epochs) -> Generator[Any, None, None]:
     """A rank's own batches, by workers that can go on with dealt ones."""
     dealer = last.dealer
     dealer.end_epoch()
@@ -125,7 +123,7 @@ def _why_not(training: Training, loader: Any, passes: int) -> str:
     comm, sampler = training.loops[0].comm, loader.batch_sampler.sampler
     if list(running) != training.loops:
         return "the script trains several models"
-    if training.loops[0].has_unequal_batches and training.on_demand is not None:
+    if training.loops[0].has_unequal_batches and training.deals:
         return "their batches have unequal sizes instead"
     if (sampler.rank, sampler.num_replicas) != (comm.rank, comm.size):
         return "the DistributedSampler doesn't divide the data among all ranks"

@@ -35,11 +35,9 @@ class Peers:
 
     Attributes:
         collectives: how many collectives of all ranks this rank's script has entered.
-        on_collective: called before each.
     """
 
     def __init__(self, loops: list[Loop], meets: bool = True):
-        self.on_collective: Callable[[], None] = lambda: None
         self._meets = meets
         self.collectives = 0
         self._loops = loops
@@ -119,7 +117,6 @@ class Peers:
     def _on_collective(self, _: str, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if spans_all_ranks((*args, *kwargs.values()), self._comm.size):
             self.collectives += 1
-            self.on_collective()
             if self._meets and self._loops[0].method.follows_speed and not self._has_left:
                 self._announce()
             self.step_away()

@@ -2,18 +2,12 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable
-from functools import partial
-
 from thinwire._base.advice import method_words
 from thinwire._base.observing import tell
 from thinwire.loop.core._loop import Loop
-from thinwire.loop.dealing._by_rounds import ByRounds
 from thinwire.loop.dealing._on_demand import OnDemand
 from thinwire.loop.dealing._peers import Peers
 from thinwire.loop.launch import current_launch
-from thinwire.loop.pacing import Pacer
 from thinwire.methods import Method
 
 WATCHED = 3
@@ -40,22 +34,18 @@ def tell_of_equal_steps(method: Method, reason: str) -> None:
 
 
 class Training:
-    """A training by an asynchronous method or by `auto`. Where nothing is dealt, it keeps the ranks
-    near each other, or a fast rank would save before a slow one has trained.
+    """A training whose method goes by speed, or may come to. Where nothing is dealt, it keeps the
+    ranks near each other, or a fast rank would save before a slow one has trained.
 
     Attributes:
-        on_demand: gives an asynchronous method's steps.
-        by_rounds: gives those of `auto`, once that has chosen steps by speed.
+        on_demand: gives the steps.
         obstacle: why nothing is dealt, as far as that is known.
         refused: whether no further pass is dealt.
         has_dealt: whether one has been.
         busy: whether one is being dealt.
         left_early: whether some rank has left a pass that was dealt.
         has_epochs: whether the loop runs through a loader whose batches could be dealt.
-        taken: each loop's steps on this rank.
-        updates: those of the first loop that no GradScaler has skipped.
-        interrupt: called with the reason where the script can't go on with a round by speed.
-        before_step: called before each step of a loop.
+        updates: the first loop's steps on this rank that no GradScaler has skipped.
     """
 
     def __init__(self, loops: list[Loop]):
@@ -63,22 +53,24 @@ class Training:
         self.loops = loops
         self.refused = self.has_dealt = self.busy = self.left_early = False
         self.has_epochs = False
-        self.taken: Counter[Loop] = Counter()
         self.updates = 0
-        self.interrupt: Callable[[str], None] = lambda _: None
-        self.before_step: Callable[[Loop], None] = lambda _: None
         self.peers = Peers(loops)
-        self.pacer = Pacer(loops, compares_rates=False)
-        self.on_demand = None if first.chooser else OnDemand(loops)
-        self.by_rounds: ByRounds | None = None
+        self.on_demand = OnDemand(loops)
+        self._updates_before = 0
         self._has_warned = False
         self.set_obstacle("the loop doesn't read a plain DataLoader with a DistributedSampler")
         for loop in loops:
-            loop.before_step.insert(0, lambda loop=loop: self.before_step(loop))
-            loop.after_step.append(partial(self._after_step, loop))
             loop.decisions.count_skipped_steps(loop.method)
+        first.after_step.append(self._after_step)
         first.before_finish.append(self._finish)
         self.set_in_step(True)
+
+    @property
+    def deals(self) -> bool:
+        """Whether the method takes steps on demand by now. One with rounds by speed, from the
+        checkpoint of an earlier `auto`, goes on with equal steps."""
+        method = self.loops[0].method
+        return method.follows_speed and not method.paced
 
     @property
     def skipped(self) -> int:
@@ -111,20 +103,14 @@ class Training:
                 "this script better"
             )
         self._has_warned = True
-        if self.on_demand is None:
-            self.refuse(reason)
-        else:
-            self.on_demand.even = True
+        self.on_demand.even = True
 
     def refuse(self, reason: str) -> None:
-        """Deal no further pass, and let no rank wait for this one to begin one."""
+        """Deal no further pass."""
         self.refused = True
         self.set_obstacle(reason)
-        if self.on_demand is None:
-            self.peers.leave()
 
     def _finish(self) -> None:
-        self.interrupt(LEFT_EARLY)
         self._tell_of_leaving()
         self.peers.leave()
 
@@ -133,19 +119,19 @@ class Training:
         if self.left_early:
             self.stop_dealing(LEFT_EARLY)
 
-    def _after_step(self, loop: Loop) -> None:
-        self.taken[loop] += 1
-        if loop is not self.loops[0]:
-            return
+    def _after_step(self) -> None:
+        loop = self.loops[0]
         self.updates += not loop.decisions.own_overflow
-        if self.on_demand is None:
+        if not self.deals:
+            self._updates_before = self.updates
             return
         self._tell_of_leaving()
         if self.updates == 1 + WATCHED:
             length = loop.length.scheduled(by_epochs=self.has_epochs)
             for each in self.loops:
                 each.global_step.tell_length(length)
-        if self.updates == 2 + WATCHED and not (self.has_dealt or loop.comm.rank):
+        is_known = self.updates - self._updates_before == 2 + WATCHED
+        if is_known and self.obstacle and not (self.has_dealt or loop.comm.rank):
             tell_of_equal_steps(loop.method, self.obstacle)
         if not self.busy and loop.steps % _LEAD == 0:
             self.peers.keep_near(_LEAD)

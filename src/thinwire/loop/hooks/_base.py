@@ -22,7 +22,8 @@ from thinwire.loop.core._running import at_exit
 from thinwire.loop.hooks._wrappers import ranks_of
 from thinwire.loop.record._journal import Journal, Values, say
 from thinwire.loop.shared._files import end_last_watch
-from thinwire.methods import SSGD, Auto, Method
+from thinwire.methods import SSGD, Method
+from thinwire.methods.auto import chooses_pace
 from thinwire.methods.harm import Cautions
 
 _FORMAT = 1
@@ -74,9 +75,7 @@ class AbstractHook(ABC):
         self.loops: list[Loop] = []
         self.journal: Journal | None = None
         self.bare_name = ""
-        self.goes_by_speed = (
-            method.pace != "equal" if isinstance(method, Auto) else method.follows_speed
-        )
+        self.goes_by_speed = method.follows_speed or chooses_pace(method)
         self.model, self.length = model, 0
         self.before_training: Callable[[], None] = lambda: None
         self.undo = contextlib.ExitStack()
@@ -96,12 +95,10 @@ class AbstractHook(ABC):
     def check_optimizers(self, optimizers: Sequence[Any]) -> None:  # noqa: B027
         """Warn where a method on buckets doesn't suit them. A loop checks its own optimizer."""
 
-    def expect(
-        self, steps: float, pacing_hint: str | None = None, shown_every: Sequence[int] = ()
-    ) -> None:
+    def expect(self, steps: float, pacing_hint: str | None = None) -> None:
         """See `Loop.expect`."""
         if self.loops:
-            self.loops[0].expect(steps, pacing_hint, shown_every)
+            self.loops[0].expect(steps, pacing_hint)
         else:
             self.length = int(steps) if 0 < steps < math.inf else 0
             self.cautions.length(steps)
@@ -149,7 +146,7 @@ class AbstractHook(ABC):
         """This rank's state; with `copy`, safe from what closing changes."""
 
     @abstractmethod
-    def _adopt(self, saved: str, size: int, steps: int, state: Mapping[str, Any] | None) -> None:
+    def _adopt(self, saved: str, size: int, steps: int) -> None:
         """See `Loop.adopt`."""
 
     @abstractmethod
@@ -168,8 +165,6 @@ class AbstractHook(ABC):
 
     def _part(self, state: Any) -> Part:
         about = {"format": _FORMAT, "method": repr(self.method), "size": self.comm.size}
-        if self.loops and (choice := self.loops[0].choice()):
-            about["auto"] = choice
         return {**about, "weights": self.digests(), "state": state}
 
     def digests(self) -> list[str]:
@@ -194,7 +189,6 @@ class AbstractHook(ABC):
         first = parts[min(parts)] if parts else None
         if self.bare_name or (self.loops and self.loops[0].chooser is not None):
             saved = first and [first["method"], first["size"], first["state"][0]["steps"]]
-            saved = first and saved and [*saved, first.get("auto")]
             if all(choices := control.share(saved, "saved method")):
                 self._adopt(*choices[0])
         whole = rank in parts and parts[rank]["size"] == self.comm.size

@@ -410,7 +410,7 @@ class DDPHook(AbstractHook):
             self.undo.callback(length.watch_loaders())
             self.undo.callback(optimizers[0].register_step_post_hook(length.after_step).remove)
 
-    def _adopt(self, saved: str, size: int, steps: int, state: Mapping[str, Any] | None) -> None:
+    def _adopt(self, saved: str, size: int, steps: int) -> None:
         method = method_from_repr(saved, [type(self.method)])
         if method is not None and method != self.method and by_buckets(method):
             self._method = method

@@ -196,12 +196,12 @@ class LoopHook(AbstractHook):
             states.append(state)
         return states
 
-    def _adopt(self, saved: str, size: int, steps: int, state: Mapping[str, Any] | None) -> None:
+    def _adopt(self, saved: str, size: int, steps: int) -> None:
         if self.may_use_buckets:
             method = method_from_repr(saved, [type(self.asked)])
             if method is not None and by_buckets(method):
                 raise SavedOnBuckets(method)
-        self.loops[0].adopt(saved, size, steps, state)
+        self.loops[0].adopt(saved, size, steps)
 
     def _restore(self, own: Any, first: Any, steps: int) -> None:
         if self.sharing is not None:

@@ -47,6 +47,9 @@ before the rank is given up. It may be waiting for the very file that is to be w
 _OWN_LOOP_PATIENCE = 2.0
 """The same for an own loop, which has no framework's long pauses between its steps."""
 
+_NEXT_STEP = 1.0
+"""The same for a rank that has gone on training, if it may give the weights of a later step."""
+
 
 class Moment(NamedTuple):
     """Between which steps weights are taken, and whether the optimizer is in its eval mode."""
@@ -134,7 +137,7 @@ def find_mean(control: Control, own: Weights, last: Mean | None = None) -> Mean:
     if len(set(mean.sources)) == 1:
         return mean
     repeated = last is not None and last.sources == mean.sources
-    report = [own.digests, repeated, summary_of(digests_of(own.bases))]
+    report = [own.digests, repeated, digests_of(own.bases)]
     tables, unchanged, bases = zip(*control.share(report, "own tensors"), strict=True)
     if last is not None and all(unchanged):
         return Mean(own, mean.sources, last.params, last.unlike, last.nbytes)
@@ -144,9 +147,11 @@ def find_mean(control: Control, own: Weights, last: Mean | None = None) -> Mean:
         if len(versions) > 1:
             averaged = None not in versions and own.params[name].is_floating_point()
             (differing if averaged else mean.unlike).append(name)
-    # Processors that round differently may have let the global models drift apart.
-    rounded = {name: own.params[name] for name in differing if name in own.bases}
-    if len(set(bases)) > 1 or sum(x.numel() for x in rounded.values()) < _ROUNDED_FROM:
+    # Processors that round differently may have let the global models drift apart, and under
+    # `continuous` a fragment may have arrived on some ranks only.
+    common = {name for name in bases[0] if all(x.get(name) == bases[0][name] for x in bases)}
+    rounded = {name: own.params[name] for name in differing if name in common}
+    if sum(x.numel() for x in rounded.values()) < _ROUNDED_FROM:
         rounded = {}
     if rounded:
         _average_changes(control.comm, rounded, mean)
@@ -196,11 +201,14 @@ class AveragingService:
 
     Attributes:
         last: the newest mean, however it was found.
+        takes_later_steps: whether a rank that has gone on training gives its present weights. That
+            suits a method which keeps averaging the models, and lets a rank run a few steps ahead.
         collectives: how many collectives the script has entered.
     """
 
     def __init__(self, comm: Comm, own_loop: bool):
         self.last: Mean | None = None
+        self.takes_later_steps = False
         self.collectives = 0
         self._comm = comm
         self._published: dict[Moment, Weights] = {}
@@ -218,7 +226,19 @@ class AveragingService:
 
     def wanted(self, moment: Moment) -> bool:
         """Whether a meeting waits for this rank's weights of that moment."""
-        return self._meeting == moment and moment not in self._published
+        meeting = self._meeting
+        return (
+            meeting is not None and self._answers(moment, meeting) and not self._copy_for(meeting)
+        )
+
+    def _answers(self, moment: Moment, meeting: Moment) -> bool:
+        is_later = moment.evaluating == meeting.evaluating and moment.steps > meeting.steps
+        return moment == meeting or (is_later and self.takes_later_steps)
+
+    def _copy_for(self, meeting: Moment) -> Weights | None:
+        copies = self._published
+        later = (copies[moment] for moment in copies if self._answers(moment, meeting))
+        return copies.get(meeting) or next(later, None)
 
     def publish(self, moment: Moment, own: Weights) -> None:
         """Keep a copy in main memory for the other ranks."""
@@ -245,7 +265,9 @@ class AveragingService:
             self._published = {}
         else:
             self.publish(moment, copy)
-        self._comm.until(lambda: self._meeting != moment)
+        self._comm.until(
+            lambda: not ((meeting := self._meeting) and self._answers(moment, meeting))
+        )
 
     def has_averaged(self, steps: int) -> bool:
         """Whether the mean after so many steps, which are this rank's last, has been found."""
@@ -302,11 +324,11 @@ class AveragingService:
         self._meeting, began = moment, time.monotonic()
         try:
             comm.until(
-                lambda: (
-                    moment in self._published or bool(self._why_unavailable(moment, entered, began))
+                lambda: bool(
+                    self._copy_for(moment) or self._why_unavailable(moment, entered, began)
                 )
             )
-            own = self._published.get(moment)
+            own = self._copy_for(moment)
             reason = (
                 ""
                 if own
@@ -329,7 +351,10 @@ class AveragingService:
 
     def _why_unavailable(self, moment: Moment, entered: int, began: float) -> str:
         """Why this rank won't publish the weights of a moment; "" while it still may."""
-        if self._passed >= moment.steps:
+        # The shorter of two steps, because one may have included the start or an evaluation.
+        silence = time.monotonic() - max(began, self._seen) - 3 * min(self._step_times)
+        # A rank that takes no further step may be waiting for the one that asks.
+        if self._passed >= moment.steps and (not self.takes_later_steps or silence > _NEXT_STEP):
             return "has gone on training"
         if self._ended:
             return "has ended its training at another step"
@@ -337,7 +362,6 @@ class AveragingService:
             return "evaluates or saves at another step"
         if self.collectives > entered:
             return "waits in a collective of torch.distributed"
-        # The shorter of two steps, because one may have included the start or an evaluation.
-        if time.monotonic() - max(began, self._seen) > self._patience + 3 * min(self._step_times):
+        if silence > self._patience:
             return "is busy with something else"
         return ""

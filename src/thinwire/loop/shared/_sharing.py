@@ -51,6 +51,7 @@ from thinwire.loop.shared._mean import (
     find_mean,
 )
 from thinwire.loop.shared._model import SharedModel, always_equal, holds_shared_model
+from thinwire.methods import Continuous
 from thinwire.units import format_size
 
 
@@ -84,7 +85,7 @@ class Sharing:
         self.state, self.model = View.OWN, SharedModel(module, loops)
         self.loop, self._loops, self.own = loops[-1], loops, self.model.own
         self._hooked = hooked = self.loop.inside_ddp
-        served = not self.loop.comm.simulated and (hooked or self.loop.method.traits.synchronous)
+        served = not self.loop.comm.simulated and (hooked or self.loop.method.steps_together)
         self._service = AveragingService(self.loop.comm, own_loop=not hooked) if served else None
         self.resumable_at = -1
         self.saved: tuple[int, dict[str, str]] = -1, {}
@@ -137,10 +138,13 @@ class Sharing:
         """Whether all ranks pass the same step numbers."""
         if self.loop.body.in_step:
             return True
-        method = self.loop.method
-        return method.traits.synchronous and (
-            not method.paced or self.loop.global_step.stride is None
-        )
+        is_between_rounds = self.loop.global_step.stride is None
+        return self.loop.method.steps_together and (is_between_rounds or not self.loop.steps_differ)
+
+    @property
+    def _keeps_averaging(self) -> bool:
+        """Whether the ranks' models stay near each other, whatever steps they are at."""
+        return isinstance(self.loop.method, Continuous)
 
     def _gradient_versions(self) -> list[Any]:
         """Changes with each backward pass."""
@@ -247,7 +251,7 @@ class Sharing:
             return self._refusal[1]
         if self.resumable_at == self.loop.steps:
             return "a resume from tw.state_dict() needs it"
-        if not self._same_steps:
+        if not (self._same_steps or self._keeps_averaging):
             return "the ranks take their steps at different speeds"
         if self._service is None:
             return "on the virtual cluster a single rank can't fetch the others' weights"
@@ -266,6 +270,7 @@ class Sharing:
     def _before_step(self) -> None:
         self.hide()
         if (service := self._service) is not None and not self.loop.method.traits.lockstep:
+            service.takes_later_steps = self._keeps_averaging
             new_epoch, self._epoch_began = self._epoch_began, False
             if service.wanted(self._moment) or (new_epoch and not self.ranks_agree()):
                 self._publish()

@@ -43,7 +43,7 @@ from thinwire.loop.interface import (
     watch_losses,
 )
 from thinwire.loop.launch import Launch, current_launch, set_launch
-from thinwire.methods import Auto, load_method
+from thinwire.methods import Auto, Continuous, load_method
 from thinwire.methods.serving import Served
 from thinwire.run._unedited._frameworks import LIGHTNINGS, when_trainer_imported
 from thinwire.run.settings import MethodSpec
@@ -64,9 +64,11 @@ def impose(
     """
     # Loaded now, while the working folder is on the path.
     kind = load_method(spec.name)
-    deals = issubclass(kind, Served) and choose_method(spec.name, spec.settings)[0].follows_speed
+    is_asynchronous = issubclass(kind, Served | Continuous)
+    deals = is_asynchronous and choose_method(spec.name, spec.settings)[0].follows_speed
+    may_deal = deals or kind in (Auto, Continuous)
     unequal = UnequalBatches(parts) if parts != "equal" and size() > 1 else None
-    hooking = _Hooking(kind is Auto, DealtLoaders() if deals or kind is Auto else None, unequal)
+    hooking = _Hooking(kind is Auto, DealtLoaders() if may_deal else None, unequal)
 
     def started(model: nn.Module) -> None:
         hooking.hooked.update(model.modules())

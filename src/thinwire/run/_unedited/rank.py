@@ -118,7 +118,8 @@ def check_parts(parts: str, method: str | None, num_ranks: int | None) -> Parts:
             "--parts has no effect with --split, where every rank sees every sample. To give a "
             "rank more layers, write --method split:cuts=[16]"
         )
-    if parsed != "equal" and choose_method(spec.name, spec.settings)[0].paced:
+    chosen = choose_method(spec.name, spec.settings)[0]
+    if parsed != "equal" and chosen.follows_speed and not chosen.num_servers:
         raise InputError(
             f"--parts {parts} gives faster ranks larger batches, and pace=speed gives them more "
             "steps. Leave out one of the two"
