@@ -11,7 +11,7 @@ from framework_hosts import gathered, said
 from torch.nn.parallel import DistributedDataParallel
 
 from thinwire._base.patching import patch
-from thinwire.loop.auto import _chooser
+from thinwire.loop.auto import _links
 from thinwire.loop.core import _timing
 from thinwire.loop.core._timing import StepTimer
 from thinwire.loop.data._timing import LoadingClock
@@ -75,7 +75,7 @@ def unequal(parts=None, seconds=(0.01, 0.03, 0.02), *, invited=True, exchange=0.
             monkeypatch.setattr(StepTimer, "_busy", lambda _: run.now)
             monkeypatch.setattr(StepTimer, "_all_waits", lambda _: 0.0)
             monkeypatch.setattr(_timing, "LoadingClock", lambda _: LoadingClock(float))
-            monkeypatch.setattr(_chooser, "time_all_reduce", lambda *_: (0.0, exchange))
+            monkeypatch.setattr(_links, "time_all_reduce", lambda *_: (0.0, exchange))
             yield run
             told = "\n".join(lines())
     finally:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import io
 import itertools
-import re
 import warnings
 
 import pytest
@@ -13,17 +12,17 @@ import torch
 
 import thinwire as tw
 from thinwire.cluster import Cluster, Node, Site
-from thinwire.loop.auto import _chooser
+from thinwire.loop.auto import _chooser, _links
 from thinwire.loop.core._running import running
 from thinwire.loop.core._timing import StepTimer
 from thinwire.measure.host import memory_facts
-from thinwire.methods import LocalSGD, StreamingDiLoCo
+from thinwire.methods import SSGD, Continuous
 from thinwire.planner import quick_cluster
 from thinwire.report import read_record
 from thinwire.testing.processes import run_processes
 from thinwire.wire.virtual import World
 
-FAST, HIDDEN, SLOW, HOPELESS = 0.001, 20.0, 100.0, 1e7
+FAST, SLOW, VERY_SLOW, HOPELESS = 0.001, 20.0, 200.0, 1e7
 """Seconds of an exchange; a step takes 1."""
 
 
@@ -39,8 +38,8 @@ def train(exchange, method="auto", *, stop=24, folder=None, slowdown=1, warm_up=
     scaler = torch.GradScaler("cpu", enabled=bool(overflows))
     with pytest.MonkeyPatch.context() as patch, contextlib.redirect_stderr(io.StringIO()) as said:
         patch.setattr(StepTimer, "_busy", lambda _: clock[0])
-        patch.setattr(_chooser, "time_all_reduce", lambda *_: (0.0, exchange))
-        patch.setattr(_chooser, "_spare_memory", lambda: spare if rank else 1e9)
+        patch.setattr(_links, "time_all_reduce", lambda *_: (0.0, exchange))
+        patch.setattr(_chooser, "spare_host_memory", lambda: spare if rank else 1e9)
         with tw.distribute(model, optimizers, method=method, **more):
             first = tw.load(folder).steps if folder else 0
             steps = itertools.chain.from_iterable(tw.rounds(stop)) if rounds else range(first, stop)
@@ -71,18 +70,17 @@ def trainings(rank, size, folder):
         "slow": train(SLOW, record=folder / "record"),
         "warm-up": train(SLOW, warm_up=3),
         "hopeless": train(HOPELESS),
-        "fine-tune": train(SLOW, lr=1e-6),
-        "high rate": train(SLOW, lr=0.02),
+        "very slow": train(VERY_SLOW),
+        "high rate": train(SLOW, lr=0.2),
         "no memory": train(SLOW, spare=0),
         "unequal": train(FAST, slowdown=3),
         "rounds": train(FAST, slowdown=3, rounds=True, stop=40, folder=folder / "rounds"),
         "more rounds": train(FAST, slowdown=3, rounds=True, stop=60, folder=folder / "rounds"),
-        "first round": train(SLOW, slowdown=3, rounds=True, stop=40, lr=1e-6, steps=10**5),
+        "named": train(FAST, "continuous", slowdown=3, rounds=True, stop=40),
+        "named equal": train(FAST, "continuous", slowdown=3, rounds=True, pace="equal"),
         "scaled ssgd": train(FAST, "ssgd", overflows=(0, 3, 9)),
-        "hidden": train(HIDDEN, steps=400),
+        "short": train(SLOW, steps=60),
     }
-    train(HIDDEN, steps=400, stop=11, folder=folder / "hidden")
-    found["resumed hidden"] = train(FAST, steps=400, folder=folder / "hidden")
     for name, link in (("fast", FAST), ("slow", SLOW)):
         found[f"scaled {name}"] = train(link, overflows=(0, 3, 9))
         found[f"split {name}"] = train(link, split=True)
@@ -124,51 +122,49 @@ class TestTwoRanks:
     def test_the_choice_is_printed_once_and_recorded(self, ranks, folder):
         _, method, said, _ = ranks[0]["slow"]
         note = read_record(folder / "record").runs[0].notes[0].text
-        assert f"every={method.every}" in note
-        assert "length is unknown" in note
-        assert "% above DDP's" in note
+        assert method == Continuous(lr_scale=1.4)
+        assert 'method="continuous", lr_scale=1.4' in note
+        assert "% above DDP's" not in note
         assert (said + ranks[1]["slow"][2]).count(note) == 1
 
-    @pytest.mark.parametrize("link", ["fast", "slow"])
-    def test_resuming_keeps_the_choice_and_the_bits_on_another_link(self, ranks, link):
-        assert ranks[0][f"resumed {link}"][:2] == ranks[0][link][:2]
-        assert ranks[0][f"early {link}"][1] == ranks[0][link][1]
+    def test_a_very_slow_link_is_warned_of_with_the_choice(self, ranks):
+        assert "may end more than 2 % above DDP's" in ranks[0]["very slow"][2]
 
-    def test_an_exchange_that_steps_can_hide_is_streamed_and_resumes_bit_for_bit(self, ranks):
-        assert isinstance(ranks[0]["hidden"][1], StreamingDiLoCo)
-        assert ranks[0]["resumed hidden"][:2] == ranks[0]["hidden"][:2]
+    @pytest.mark.parametrize("link", ["fast", "slow"])
+    def test_resuming_keeps_the_choice_on_another_link(self, ranks, link):
+        assert ranks[0][f"resumed {link}"][1] == ranks[0][f"early {link}"][1] == ranks[0][link][1]
+
+    def test_resumed_exact_steps_keep_their_bits(self, ranks):
+        assert ranks[0]["resumed fast"][0] == ranks[0]["fast"][0]
+
+    def test_resumed_averaging_ends_near_the_whole_run(self, ranks):
+        torch.manual_seed(0)
+        first = torch.nn.Linear(64, 8).weight
+        whole, resumed = (torch.tensor(ranks[0][name][0]) for name in ("slow", "resumed slow"))
+        assert (resumed - whole).norm() < 0.2 * (whole - first).norm()
 
     def test_one_process_resumes_as_the_plain_loop(self, ranks, folder):
         _, method, _, _ = train(FAST, rounds=True, stop=80, folder=folder / "rounds")
         assert method == _chooser.Auto()
 
-    def test_one_rank_without_memory_rules_out_methods_with_state(self, ranks):
-        without, free = (ranks[0][name][1] for name in ("no memory", "slow"))
-        assert without == LocalSGD(every=without.every, lr_scale=1.4)
-        assert type(free) is not LocalSGD or free.narrow
+    def test_one_rank_without_memory_keeps_the_gradients_exact(self, ranks):
+        assert ranks[0]["no memory"][1] == SSGD()
 
-    def test_a_high_learning_rate_gets_shorter_rounds(self, ranks):
-        assert ranks[0]["high rate"][1].period <= ranks[0]["slow"][1].period / 4
-
-    def test_a_small_learning_rate_makes_it_a_fine_tune_with_a_lower_price(self, ranks):
-        said = (ranks[0][name][2] for name in ("fine-tune", "slow"))
-        small, large = (float(re.findall(r"final loss (\S+) to", text)[0]) for text in said)
-        assert small < large / 2
+    def test_the_settings_are_those_of_the_bare_name(self, ranks):
+        assert ranks[0]["high rate"][1] == Continuous()
+        assert ranks[0]["short"][1] == Continuous(max_steps=6, lr_scale=1.4)
 
     def test_it_says_when_one_machine_is_faster(self, ranks):
         assert "One machine would be faster" in ranks[0]["hopeless"][2]
         assert "One machine" not in ranks[0]["fast"][2]
 
     def test_steps_go_by_speed_only_where_the_loop_allows_it(self, ranks):
-        assert not ranks[0]["unequal"][1].paced
+        assert ranks[0]["unequal"][1] == SSGD()
         assert "tw.rounds()" in ranks[0]["unequal"][2]
-        for name in ("rounds", "more rounds"):
+        for name in ("rounds", "more rounds", "named"):
+            assert ranks[0][name][1].pace == "speed"
             assert ranks[0][name][3] > 1.5 * ranks[1][name][3]
-
-    def test_the_first_round_goes_by_the_speeds_that_were_timed_for_the_choice(self, ranks):
-        fast, slow = (each["first round"][3] - _chooser.TIMED_STEPS for each in ranks)
-        assert fast + slow == 2 * (ranks[0]["first round"][1].every - _chooser.TIMED_STEPS)
-        assert fast / slow == pytest.approx(3, rel=0.1)
+        assert ranks[0]["named equal"][3] == ranks[1]["named equal"][3]
 
 
 def test_one_process_is_the_plain_loop():
@@ -179,7 +175,7 @@ def test_one_process_is_the_plain_loop():
 @pytest.mark.parametrize("size", [2, 3])
 def test_a_gigabyte_on_a_slow_link_is_timed_in_a_second(size):
     world = World(quick_cluster(size, 1.25e6, latency=0.005)[0])
-    found = world.run(lambda comm: _chooser.time_all_reduce(comm, 10**9))
+    found = world.run(lambda comm: _links.time_all_reduce(comm, 10**9))
     assert found[0] == found[size - 1]
     assert found[0][1] == pytest.approx(2 * (size - 1) / size * 800, rel=0.1)
     assert world.elapsed < 1
@@ -187,7 +183,7 @@ def test_a_gigabyte_on_a_slow_link_is_timed_in_a_second(size):
 
 def test_a_distant_link_is_timed_in_twenty_round_trips():
     world = World(quick_cluster(2, 2.5e6, latency=0.05)[0])
-    latency, exchange = world.run(lambda comm: _chooser.time_all_reduce(comm, 2_400_000))[0]
+    latency, exchange = world.run(lambda comm: _links.time_all_reduce(comm, 2_400_000))[0]
     assert latency == pytest.approx(0.1, rel=0.01)
     # It takes 1.01 s. Bytes hide one way of the latency in the probe of a quarter of them.
     assert 1.01 - 3 * 0.05 <= exchange <= 1.01
@@ -199,9 +195,7 @@ def test_the_exchange_inside_the_hosts_is_timed_apart_from_the_slow_link():
     alike = {"flops": 1e12, "memory_rate": 1e12, "egress": 1e8, "ingress": 1e8}
     nodes = tuple(Node(name=f"n{i}", site=site, **alike) for i, site in enumerate("aab"))
     world = World(Cluster(name="hosts", nodes=nodes, sites=sites, default_latency=1e-5))
-    assert (
-        world.run(lambda comm: _chooser._time_inside(comm, 10**7)) == [pytest.approx(0.1, 0.1)] * 3
-    )
+    assert world.run(lambda comm: _links._time_inside(comm, 10**7)) == [pytest.approx(0.1, 0.1)] * 3
 
 
 def test_spare_memory_is_within_the_limit_of_a_batch_job(tmp_path, monkeypatch):
@@ -215,7 +209,7 @@ def test_spare_memory_is_within_the_limit_of_a_batch_job(tmp_path, monkeypatch):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "2")
-    monkeypatch.setattr(_chooser, "memory_facts", lambda: memory_facts(tmp_path))
-    assert _chooser._spare_memory() == 800
-    monkeypatch.setattr(_chooser, "memory_facts", lambda: memory_facts(tmp_path / "no such system"))
-    assert _chooser._spare_memory() == float("inf")
+    monkeypatch.setattr(_links, "memory_facts", lambda: memory_facts(tmp_path))
+    assert _links.spare_host_memory() == 800
+    monkeypatch.setattr(_links, "memory_facts", lambda: memory_facts(tmp_path / "no such system"))
+    assert _links.spare_host_memory() == float("inf")

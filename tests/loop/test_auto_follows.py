@@ -1,12 +1,8 @@
-"""`auto` beside fixed settings on the virtual cluster, whose link and hosts change their speeds.
-
-`pytest -s` prints the times.
-"""
+"""`auto` on the virtual cluster, whose link and hosts change their speeds."""
 
 from __future__ import annotations
 
 import json
-import re
 import subprocess
 import sys
 
@@ -17,7 +13,7 @@ from thinwire.cluster.trace import Trace
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow]
 
-NUMEL, EXCHANGE, PERIOD = 256 * 257, 20.0, 20_000.0
+NUMEL, EXCHANGE, PERIOD = 256 * 257, 20.0, 80_000.0
 """A full exchange takes so many seconds, and four times as long in the second half of a period."""
 
 SCRIPT = f"""
@@ -34,8 +30,8 @@ said, TEACHER = [], torch.randn(256, 256, generator=torch.Generator().manual_see
 _chooser.Chooser._say = lambda self, text: said.append(text)
 
 
-def train(spec="auto", *, steps=160, stop=None, step=1.0, slower_after=None, at=0.0, shown=0,
-          lr=1e-5, rounds=False, folder=None, aims=None):
+def train(spec="auto", *, steps=160, step=1.0, slower_after=None, at=0.0, shown=0,
+          lr=1e-5, rounds=False, aims=None):
     torch.manual_seed(0)
     model, method = torch.nn.Linear(256, 256), MethodSpec.parse(spec)
     optimizer = torch.optim.AdamW(model.parameters(), lr, fused=True)
@@ -45,9 +41,7 @@ def train(spec="auto", *, steps=160, stop=None, step=1.0, slower_after=None, at=
         comm = running[0].comm
         began = (comm.now() // {PERIOD} + 2) * {PERIOD} + at
         comm.spend(Work(elapsed=began - comm.now()))
-        first = tw.load(folder, schedule=schedule).steps if folder else 0
-        plain = range(first, stop or steps)
-        for done in itertools.chain.from_iterable(tw.rounds(steps)) if rounds else plain:
+        for done in itertools.chain.from_iterable(tw.rounds(steps)) if rounds else range(steps):
             seed = torch.Generator().manual_seed(2 * done + tw.rank())
             x = torch.randn(256 if aims else 1, 256, generator=seed)
             (model(x) - (aims[tw.rank()] * x @ TEACHER if aims else 0)).square().mean().backward()
@@ -58,8 +52,6 @@ def train(spec="auto", *, steps=160, stop=None, step=1.0, slower_after=None, at=
             schedule.step()
             if shown and (done + 1) % shown == 0:
                 tw.evaluate(model, [torch.ones(1, 256)] * 2, lambda x: model(x).mean(1))
-        if stop:
-            tw.save(folder, schedule=schedule)
         last = repr(running[0].method)
         tw.finish()
         ended = comm.now()
@@ -71,59 +63,20 @@ json.dump(found, open(f"found-{{tw.rank()}}.json", "w"))
 """
 
 
-def local(every):
-    return f"localsgd:every={every}:lr_scale=1.4:up=int8:down=int8"
-
-
-def streaming(every):
-    return f"streaming:every={every}:delay={every // 8}:merge=keep:outer_lr=1:outer_momentum=0"
-
-
 FALLS = {"at": PERIOD / 2 - 60, "steps": 192}
-UNEQUAL = {"rounds": True, "step": 4.0, "steps": 128}
-RACES = {
-    **{
-        f"a step of {step} s": (
-            {"step": step, "shown": 32, "steps": 96},
-            [local(32), streaming(32)],
-        )
-        for step in (0.5, 1.0, 2.0)
-    },
-    "the link falls": (FALLS, [streaming(64)]),
-    "a host slows": (
-        {**UNEQUAL, "slower_after": 33},
-        [streaming(32) + ":pace=speed"],
-    ),
-}
-"""A training, and the settings that are fastest in it among those that the rule may take."""
-
-DRIFTS = {"lr": 1e-3, "steps": 128, "aims": [1, -1]}
-"""The ranks' data ask for opposite weights."""
+IN_ROUNDS = {"rounds": True, "step": 4.0, "steps": 128}
+DRIFTS = {"lr": 1e-3, "steps": 128}
 
 CASES = {
-    **{
-        f"{name}: {spec}": {"spec": spec, **case}
-        for name, (case, fixed) in RACES.items()
-        for spec in ("auto", *fixed)
-    },
-    "stopped": {**FALLS, "stop": 45, "folder": "saved"},
-    "resumed": {**FALLS, "at": PERIOD / 2 - 12, "folder": "saved"},
-    "exact at first": {"step": 300.0, "steps": 48, "at": PERIOD / 2 - 3000},
-    "streams, and a host slows": {
-        **UNEQUAL,
-        "step": 0.7,
-        "slower_after": 8,
-        "at": PERIOD / 2 - 55,
-        "steps": 144,
-    },
-    "evaluates often": {"steps": 93, "shown": 31, "step": 2.0},
-    "recovers": {"step": 0.2, "steps": 400, "at": PERIOD - 40, "lr": 1.5e-3, "aims": [1, 1]},
+    "steady": {"steps": 192, "shown": 31},
+    "the link falls": FALLS,
+    "the link falls far": {**FALLS, "step": 0.2, "at": PERIOD / 2 - 20, "steps": 400},
+    "a host slows": {**IN_ROUNDS, "steps": 256, "slower_after": 33},
+    "exact at first": {"step": 300.0, "steps": 96, "at": PERIOD / 2 - 3000},
     "alike": {**DRIFTS, "aims": [1, 1]},
-    "alike in rounds": {**DRIFTS, "aims": [1, 1], "step": 8.0, "rounds": True, "slower_after": 0},
-    "opposed": DRIFTS,
-    "opposed in rounds": {**DRIFTS, "step": 8.0, "rounds": True, "slower_after": 0},
-    "opposed, stopped": {**DRIFTS, "stop": 45, "folder": "drifted"},
-    "opposed, resumed": {**DRIFTS, "folder": "drifted"},
+    "alike in rounds": {**DRIFTS, **IN_ROUNDS, "aims": [1, 1], "slower_after": 0, "steps": 300},
+    "opposed": {**DRIFTS, "aims": [1, -1]},
+    "opposed in rounds": {**DRIFTS, **IN_ROUNDS, "aims": [1, -1], "slower_after": 0, "steps": 300},
 }
 
 
@@ -143,45 +96,36 @@ def found(tmp_path_factory):
     first, second = (json.loads((folder / f"found-{rank}.json").read_text()) for rank in (0, 1))
     for name, run in first.items():
         other = second[name]
-        assert [run[k] for k in ("method", "said", "weights")] == [
-            other[k] for k in ("method", "said", "weights")
-        ], name
+        assert (run["method"], run["weights"]) == (other["method"], other["weights"]), name
         run["time"] = max(run["time"], other["time"])
     return first
 
 
-@pytest.mark.parametrize("name", RACES)
-def test_auto_is_about_as_fast_as_the_best_fixed_setting(found, name):
-    best = min(found[f"{name}: {spec}"]["time"] for spec in RACES[name][1])
-    print(f"{name}: {found[f'{name}: auto']['time']:.0f} s against {best:.0f} s")
-    assert found[f"{name}: auto"]["time"] <= 1.15 * best
+def test_a_slow_link_costs_little_time_also_with_evaluations(found):
+    (chosen,) = found["steady"]["said"]
+    assert 'method="continuous"' in chosen
+    # An exact mean at each of the six evaluations would take 120 s.
+    assert found["steady"]["time"] < 192 + 60
 
 
-def changes(run):
-    return [line for line in run["said"] if "so auto changes to" in line]
+def test_a_link_that_falls_costs_no_time_and_is_warned_of_once(found):
+    chosen, warning = found["the link falls"]["said"]
+    assert "above DDP's" not in chosen
+    assert "only one average in" in warning
+    assert found["the link falls"]["time"] < 192 + 40
 
 
-def every(line):
-    return int(re.findall(r"every=(\d+)", line)[0])
-
-
-def test_a_slower_link_gets_longer_rounds_and_that_is_said_once(found):
-    chosen, changed = found["the link falls: auto"]["said"]
-    assert "the link has become slower" in changed
-    assert "a full exchange 80 s" in changed
-    assert (every(chosen), every(changed)) == (8, 16)
-    assert ("delay=1" in chosen, "delay=3" in changed) == (True, True)
-
-
-def test_a_faster_link_gets_shorter_rounds(found):
-    chosen, changed = found["recovers"]["said"]
-    assert "the link has become faster" in changed
-    assert every(changed) < every(chosen)
+def test_the_ranks_wait_for_a_link_that_falls_far(found):
+    # A round takes 10 s then, and 32 steps only 6.4 s.
+    assert found["the link falls far"]["time"] > 1.3 * 400 * 0.2
 
 
 def test_a_host_that_slows_gets_fewer_steps(found):
-    assert "pace" not in found["a host slows: auto"]["said"][0]
-    assert "pace='speed'" in found["a host slows: auto"]["method"]
+    chosen, changed = found["a host slows"]["said"]
+    assert "pace" not in chosen
+    assert "faster ranks take more steps" in changed
+    assert "pace='speed'" in found["a host slows"]["method"]
+    assert found["a host slows"]["time"] < 0.75 * (33 * 4 + 223 * 12)
 
 
 def test_exact_steps_become_local_when_the_link_falls(found):
@@ -189,47 +133,11 @@ def test_exact_steps_become_local_when_the_link_falls(found):
     assert 'method="ssgd"' in chosen
     assert "a step takes 5 min 0 s" in chosen  # without the waits of a script's later trainings
     assert "the link has become slower" in changed
-    assert not found["exact at first"]["method"].startswith("SSGD")
+    assert found["exact at first"]["method"].startswith("Continuous")
 
 
-def test_rounds_come_to_end_where_a_plain_loop_evaluates(found):
-    run = found["evaluates often"]
-    assert every(run["said"][0]) == 32
-    assert "evaluations" in changes(run)[0]
-    assert every(run["method"]) == 31
-
-
-def test_a_resumed_run_changes_at_the_same_step_and_ends_with_the_same_bits(found):
-    whole, resumed = found["the link falls: auto"], found["resumed"]
-    assert changes(resumed) == changes(whole)
-    assert resumed["weights"] == whole["weights"]
-
-
-def test_streaming_changes_to_steps_by_speed_and_then_follows_the_link(found):
-    chosen, paced, longer = found["streams, and a host slows"]["said"]
-    assert 'method="streaming"' in chosen
-    assert ["pace=" in line for line in (chosen, paced, longer)] == [False, True, True]
-    assert "the link has become slower" in longer
-
-
-@pytest.mark.parametrize("name", ["alike", "alike in rounds"])
-def test_ranks_that_learn_the_same_keep_their_rounds(found, name):
-    assert len(found[name]["said"]) == 1
-
-
-@pytest.mark.parametrize(
-    ("name", "first"), [("opposed", 'method="streaming"'), ("opposed in rounds", 'pace="speed"')]
-)
-def test_ranks_with_unlike_data_get_shorter_rounds_and_are_told(found, name, first):
-    chosen, changed, advice, *_ = found[name]["said"]
-    assert first in chosen
-    assert "drift apart by" in changed
-    assert "Expect a final loss" not in changed
-    assert every(found[name]["method"]) <= every(changed) < every(chosen)
-    assert "their data differ" in advice
-
-
-def test_a_resumed_run_remembers_the_drift(found):
-    whole, resumed = found["opposed"], found["opposed, resumed"]
-    assert changes(resumed) == changes(whole)
-    assert resumed["weights"] == whole["weights"]
+@pytest.mark.parametrize("loop", ["", " in rounds"])
+def test_only_ranks_whose_data_differ_are_told_so(found, loop):
+    assert len(found[f"alike{loop}"]["said"]) == 1
+    _, warning = found[f"opposed{loop}"]["said"]
+    assert "their data differ" in warning

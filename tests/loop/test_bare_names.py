@@ -55,11 +55,12 @@ def test_the_line_repeats_the_run_and_spells_the_published_form(name, hooked):
         method, weights = train(hooked=hooked, length=3000, method=name)
     (line,) = (text for text in gathered(messages())[0] if "runs as" in text)
     assert "for AdamW, 2 ranks and a schedule of 3000" in line
-    fitted, published = re.search(r"runs as (.*) \(the paper's form is (.*)\)", line).groups()
+    fitted, _, published = line.partition("runs as ")[2].partition(" (the paper's form is ")
     again, same = train(hooked=hooked, length=3000, **arguments(fitted))
     assert method == again != METHODS[name]()
     assert weights == same or not method.traits.synchronous
-    assert train(**arguments(published))[0] == METHODS[name]()
+    assert bool(published) == (name != "continuous")  # which is no paper's method
+    assert not published or train(**arguments(published[:-1]))[0] == METHODS[name]()
 
 
 def test_a_longer_training_exchanges_less_and_the_ranks_agree_on_the_shortest():

@@ -19,7 +19,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
 import thinwire as tw
-from thinwire.loop.auto import _chooser
+from thinwire.loop.auto import _links
 from thinwire.loop.core._timing import StepTimer
 from thinwire.loop.dealing._on_demand import Desk, Request
 from thinwire.loop.dealing._source import why_line_counts
@@ -37,7 +37,7 @@ def gathered(value):
 
 
 @contextlib.contextmanager
-def script(method="ashl", rows=120, fast=0, chosen=None, **loading):
+def script(method="ashl", rows=120, fast=0, **loading):
     """A script's objects, under what `thinwire run` adds. Afterwards `told` has rank 0's words."""
     rank, answer = dist.get_rank(), Desk.answer
     torch.manual_seed(0)
@@ -60,10 +60,7 @@ def script(method="ashl", rows=120, fast=0, chosen=None, **loading):
     def with_given_speed(desk, asking, request):
         return answer(desk, asking, request._replace(step_time=1.0 if asking == fast else 3.0))
 
-    def choosing(name, settings):
-        return chosen if "pace" in settings else build(name, settings)
-
-    build, clock = _chooser.build_method, itertools.count(step=1 if rank == fast else 3)
+    clock = itertools.count(step=1 if rank == fast else 3)
     s.train, s.model, loaders = train, model, DealtLoaders()
     s.follow = lambda: loaders.follow(hook)
     with (
@@ -74,10 +71,8 @@ def script(method="ashl", rows=120, fast=0, chosen=None, **loading):
         tw.ddp_hook(model, method=method, deadline=60) as hook,
     ):
         monkeypatch.setattr(Desk, "answer", with_given_speed)
-        monkeypatch.setattr(_chooser, "time_all_reduce", lambda *_: (0.0, 0.1))
+        monkeypatch.setattr(_links, "time_all_reduce", lambda *_: (0.0, 0.1))
         monkeypatch.setattr(StepTimer, "_busy", lambda _: next(clock))
-        if chosen:
-            monkeypatch.setattr(_chooser, "build_method", choosing)
         yield s
         saved = s.layer.state_dict()["weight"].clone() if rank == 0 else None
     words = printed.getvalue() + "".join(str(warning.message) for warning in caught)
@@ -90,10 +85,7 @@ FINE = tw.methods.ASHL(threshold=9.0, bound=0, density=1.0, coarse=1)
 
 COARSE = tw.methods.ASHL(threshold=1e-30)
 AUTO = tw.methods.Auto(steps=5000)
-PACED = [
-    tw.methods.LocalSGD(every=8, pace="speed"),
-    tw.methods.StreamingDiLoCo(every=16, fragments=2, delay=4, merge="keep", pace="speed"),
-]
+BY_SPEED = tw.methods.Continuous(pace="speed")
 
 
 def stall(s, file, slow, at, until):
@@ -107,7 +99,7 @@ def stall(s, file, slow, at, until):
 
 
 @on_hosts
-@pytest.mark.parametrize(("method", "slow"), [("adsp", 1), (COARSE, 0)])
+@pytest.mark.parametrize(("method", "slow"), [("adsp", 1), (COARSE, 0), (BY_SPEED, 1)])
 def test_a_rank_takes_over_the_batches_of_one_that_stalls(method, slow, tmp_path):
     with script(method, fast=1 - slow) as s:
         for batch in s.loader:
@@ -152,9 +144,9 @@ def test_an_epoch_begins_while_rank_0_has_yet_to_save_the_last_one(tmp_path):
 @pytest.mark.parametrize("num_hosts", [3])
 @pytest.mark.parametrize("seed", range(4))
 def test_under_random_stalls_each_sample_comes_once_at_ddps_rate(seed, num_hosts):
-    method, chosen = [("adsp", None), (FINE, None), (AUTO, PACED[0]), (AUTO, PACED[1])][seed]
+    method = ["adsp", FINE, AUTO, "continuous"][seed]
     stalls = random.Random(f"{seed} {dist.get_rank()}")
-    with script(method, rows=45, fast=seed % 3, chosen=chosen) as s:
+    with script(method, rows=45, fast=seed % 3) as s:
         schedule = torch.optim.lr_scheduler.LambdaLR(s.optimizer, lambda step: 1 - step / 200)
         for epoch in range(3):
             s.loader.sampler.set_epoch(epoch)
@@ -168,9 +160,7 @@ def test_under_random_stalls_each_sample_comes_once_at_ddps_rate(seed, num_hosts
             assert sorted(itertools.chain(*gathered(s.seen))) == list(range(135))
             rows = enumerate(zip(*gathered(list(s.loader.sampler)), strict=True), 45 * epoch)
             late = [x for step, row in rows for x in row if steps.get(x, step) != step]
-            assert len(late) <= bool(
-                chosen
-            )  # a rank's first dealt step may not be in the first row
+            assert not late
             assert schedule.last_epoch == 45 * (epoch + 1)
             assert saved is None or saved.all()
     assert "assigns the loader's batches by speed" in s.told
@@ -196,8 +186,8 @@ def test_epochs_accumulation_and_the_schedule_are_those_of_ddp(loading, method, 
         s.train(batch, steps := len(s.seen) % 2 or len(s.seen) + 1 == len(s.loader))
         if steps:
             schedule.step()
-        if method == "ashl" and not epoch:
-            stall(s, tmp_path / "far", 1, at=10, until=90)
+        if not epoch:
+            stall(s, tmp_path / "far", 1, at=10 if method == "ashl" else 24, until=80)
 
     with script(method, rows=61, **loading) as s:
         schedule = torch.optim.lr_scheduler.OneCycleLR(s.optimizer, 0.1, total_steps=3 * 31)
@@ -208,8 +198,7 @@ def test_epochs_accumulation_and_the_schedule_are_those_of_ddp(loading, method, 
                 train(batch)
             fast, slow = gathered(s.seen)
             assert sorted(fast + slow) == list(range(122))
-            if bool(epoch) == (method == AUTO):
-                assert len(fast) > 2 * len(slow)
+            assert epoch or len(fast) >= 80
             assert (len(s.loader), schedule.last_epoch) == (len(s.seen), 31 * (epoch + 1))
             if dist.get_rank() == 0:  # a pass that only evaluates is this rank's own
                 assert [int(batch) for batch in s.loader] == list(s.loader.sampler)
@@ -267,10 +256,10 @@ def test_a_loop_that_cant_be_dealt_says_so_and_saves_everybodys_training(loop, r
 
 
 @on_hosts
-@pytest.mark.parametrize("chosen", [None, *PACED])
+@pytest.mark.parametrize("method", [FINE, AUTO])
 @pytest.mark.parametrize(("every", "num_hosts"), [(25, 2), (56, 2), (57, 2), (70, 3)])
-def test_a_collective_that_shows_late_still_meets_its_partner(every, num_hosts, chosen):
-    with script(AUTO if chosen else FINE, rows=40, chosen=chosen) as s:
+def test_a_collective_that_shows_late_still_meets_its_partner(every, num_hosts, method):
+    with script(method, rows=40) as s:
         for epoch in range(3):
             s.loader.sampler.set_epoch(epoch)
             for batch in s.loader:
@@ -346,7 +335,7 @@ def test_steps_that_one_rank_skips_hold_nobody_up(method):
                 s.seen += batch.tolist()
                 factor = torch.inf if len(s.seen) % (5 + dist.get_rank()) == 2 else 1
                 loss = (s.model(batch) - 1).square().sum() * factor
-                if len(s.seen) != 13:
+                if len(s.seen) != 23:
                     scaler.scale(loss).backward()
                     scaler.step(s.optimizer)
                     scaler.update()

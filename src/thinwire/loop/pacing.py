@@ -76,7 +76,7 @@ def rounds(steps: int) -> Iterator[Iterator[int]]:
         first, done = done, min(done + period - done % period, steps)
         yield _until_paced(loop, range(first, done))
     pacer, schedulers = Pacer(loops, steps), schedulers_of(loops)
-    while loop.steps < steps or loop.steps % loop.method.period:
+    while loop.steps < steps or (loop.method.paced and loop.steps % loop.method.period):
         done = loop.steps
         yield _own_steps(pacer, schedulers)
         if pacer.in_round or loop.steps == done:
@@ -170,7 +170,8 @@ class Pacer:
 
     def _free_length(self, done: int) -> int:
         """The length of a round, for a method that has no rounds of its own."""
-        return int(min(max(done, _FIRST_ROUND), _LONGEST_ROUND, self._steps - done))
+        length = max(done, _FIRST_ROUND) if self._speeds else _FIRST_ROUND
+        return int(min(length, _LONGEST_ROUND, self._steps - done))
 
     @contextlib.contextmanager
     def stepping(self, done: int) -> Iterator[None]:
@@ -260,7 +261,7 @@ class Pacer:
 
     def _step_time(self) -> float:
         """Seconds of one of this rank's steps in the round that has just ended."""
-        if self._first.method.paced:
+        if not self._first.method.num_servers:
             return self._timer.median()
         # A rank exchanges with the server by itself, so its link is part of its speed.
         return (self._first.comm.now() - self._began) / len(self._timer.seconds)

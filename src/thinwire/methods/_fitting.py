@@ -55,6 +55,7 @@ class Facts:
         optimizer: the name of a script's optimizer; "" if it is unknown.
         rate: Adam's highest learning rate over the size of a typical weight; 0 for any other
             optimizer.
+        embeddings: whether nearly all trained weights are rows of which a batch uses few.
         on_buckets: whether the script allows only a method on DDP's buckets.
     """
 
@@ -62,6 +63,7 @@ class Facts:
     steps: int = 0
     optimizer: str = ""
     rate: float = 0.0
+    embeddings: bool = False
     on_buckets: bool = False
 
     @property
@@ -144,6 +146,10 @@ def _continuous(facts: Facts) -> Settings:
     """However slow the link is, a short training gets ten rounds."""
     most = Continuous.max_steps
     steps = min(max(facts.steps // 10, 4), most) if facts.steps else most
+    if facts.embeddings and facts.rate:
+        # Under DDP, Adam gives a row that only one rank has used a whole step. The mean of the
+        # ranks' local steps gives it a P-th of one.
+        return {"max_steps": steps, "lr_scale": float(min(facts.ranks, 3))}
     return {"max_steps": steps} | _lr_scale(facts)
 
 
@@ -177,7 +183,7 @@ def fitted(kind: type[Method], facts: Facts) -> Method:
 def steps_needed(kind: type[Method], facts: Facts) -> int:
     """The length below which even the rule's settings may end 5 % above DDP's loss."""
     # Some methods spread a rank's progress by way of one peer or a server, which takes longer.
-    per_rank = {ODSGD: 0, Continuous: 0, SAPS: 200, ADSP: 200, ASHL: 200}.get(kind, 40)
+    per_rank = {ODSGD: 0, SAPS: 200, ADSP: 200, ASHL: 200}.get(kind, 40)
     if facts.on_buckets:
         per_rank = _SHORT
     elif 0 < facts.rate <= _HIGH_RATE:  # `lr_scale` makes up for most
@@ -199,9 +205,8 @@ def fitted_line(method: Method, facts: Facts) -> str:
     key = next(iter(settings))
     published = method_words(name, **{key: getattr(kind, key)})
     words = method_words(name, **settings)
-    remark = (
-        "" if words == published or kind.paper is None else f" (the paper's form is {published})"
-    )
+    is_published = kind is not Continuous and words != published
+    remark = f" (the paper's form is {published})" if is_published else ""
     return f"for {training}, {name} runs as {words}{remark}"
 
 

@@ -104,6 +104,7 @@ class Fragment:
         self._arrived = 0
         self._sums: list[_Sum] = []
         self._correction: torch.Tensor | None = None
+        self._errors: dict[str, torch.Tensor] = {}
         prepare_few_bits(self._theta)
 
     @property
@@ -161,7 +162,7 @@ class Fragment:
             sent = _zeros(count, self._theta.is_meta)
         else:
             sent = Codes(own.codes, own.scales * offer.share)
-        terms = sum_of_codes(comm, sent, count)
+        terms = sum_of_codes(comm, sent, count, self._errors)
         comm.spend(dequantise_work((len(terms) + (own is not None)) * count))
         with self._lock:
             self._sums.append(_Sum(terms, own))

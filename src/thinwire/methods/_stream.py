@@ -155,7 +155,8 @@ class Stream:
         while task is not None and self._oldest() >= max_steps:
             began = comm.now() if began is None else began
             self._offer(len(self._fragments))
-            self._ask()
+            if self._is_idle:  # the round under way may be all that is needed
+                self._ask()
             pause = min(max((comm.now() - began) / 16, _SHORTEST_PAUSE), _LONGEST_PAUSE)
             with contextlib.suppress(DeadlineError):
                 task.wait(pause)  # unlike a sleep, that counts as waiting for the other ranks
@@ -248,7 +249,6 @@ class Stream:
 
     def _run(self, comm: Comm) -> None:
         while not all(news.has_ended for news in self._meet(comm)):
-            self._is_idle = False
             for fragment in self._fragments:
                 offer = fragment.take()
                 self._taken += 1
@@ -261,8 +261,10 @@ class Stream:
         news: dict[int, _News] = {}
         while len(news) < comm.size:
             if comm.rank not in news and max(self._asked, self._heard) >= number:
-                self._round_began = self._steps
-                # First, so that a worker which ends after the next line asks for a further round.
+                # If another worker has asked, this one is inside a step, which doesn't count.
+                self._round_began = self._steps + (self._asked < number)
+                self._is_idle = False
+                # Before the news are read, so that a worker which ends later asks for a round.
                 self._round = number
                 news[comm.rank] = _News(number, False, self._work, self._has_ended)
                 self._post(comm, news[comm.rank])

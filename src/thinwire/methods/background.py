@@ -94,16 +94,26 @@ def sum_in_4_bits(comm: Comm, x: torch.Tensor) -> None:
         x[piece] = read(piece)
 
 
-def sum_of_codes(comm: Comm, own: Codes, count: int) -> list[Codes]:
+def sum_of_codes(
+    comm: Comm, own: Codes, count: int, errors: dict[str, torch.Tensor]
+) -> list[Codes]:
     """Sum a vector of `count` values that each worker has coded in host memory. Blocks.
 
+    Two workers or hosts swap their vectors. More of them round the sum again, as a host with
+    several workers rounds its own.
+
+    Args:
+        comm: this worker's endpoint.
+        own: its vector.
+        count: the number of values.
+        errors: keeps what those roundings have left out, which the next sum then gets.
+
     Returns:
-        The terms of the sum, equal on all workers. Two workers or hosts swap their vectors. More
-        of them round the sum again, as a host with several workers rounds its own.
+        The terms of the sum, equal on all workers.
     """
     levels = levels_of(comm)
     if levels is None:
-        return _sum_of_codes(comm, own, count)
+        return _sum_of_codes(comm, own, count, errors)
     inside, between = levels
     if between is None:
         inside.post(0, Packet(tuple(own), "gradient"), "codes")
@@ -111,15 +121,17 @@ def sum_of_codes(comm: Comm, own: Codes, count: int) -> list[Codes]:
         return [Codes(*buffers[index : index + 2]) for index in range(0, len(buffers), 2)]
     if inside.size > 1:
         came = [_buffers_from(inside, rank, "codes") for rank in range(1, inside.size)]
-        own = _rounded_sum(comm, [own, *came], count)
-    terms = _sum_of_codes(between, own, count)
+        own = _rounded_sum(comm, [own, *came], count, errors, "host")
+    terms = _sum_of_codes(between, own, count, errors)
     packet = Packet(tuple(buffer for term in terms for buffer in term), "gradient")
     for rank in range(1, inside.size):
         inside.post(rank, packet, "terms")
     return terms
 
 
-def _sum_of_codes(comm: Comm, own: Codes, count: int) -> list[Codes]:
+def _sum_of_codes(
+    comm: Comm, own: Codes, count: int, errors: dict[str, torch.Tensor]
+) -> list[Codes]:
     if comm.size == 2:
         return _all_to_all(comm, [own, own], "swap")
     # Parts of whole blocks are cut from the codes, and joined again, without decoding them.
@@ -129,7 +141,7 @@ def _sum_of_codes(comm: Comm, own: Codes, count: int) -> list[Codes]:
         for start, stop in itertools.pairwise(blocks)
     ]
     length = min(blocks[comm.rank + 1] * BLOCK, count) - blocks[comm.rank] * BLOCK
-    mine = _rounded_sum(comm, _all_to_all(comm, parts, "part"), length)
+    mine = _rounded_sum(comm, _all_to_all(comm, parts, "part"), length, errors, "part")
     sums = _all_to_all(comm, [mine] * comm.size, "sums")
     return [Codes(*map(torch.cat, zip(*sums, strict=True)))]
 
@@ -151,13 +163,23 @@ def _buffers_from(comm: Comm, rank: int, tag: str) -> tuple[torch.Tensor, ...]:
     return packet.buffers
 
 
-def _rounded_sum(comm: Comm, terms: Sequence[Sequence[torch.Tensor]], count: int) -> Codes:
-    total = from_e3m0(terms[0][0], terms[0][1], count)
-    for codes, scales in terms[1:]:
+def _rounded_sum(
+    comm: Comm,
+    terms: Sequence[Sequence[torch.Tensor]],
+    count: int,
+    errors: dict[str, torch.Tensor],
+    name: str,
+) -> Codes:
+    if name not in errors:
+        errors[name] = terms[0][1].new_zeros(count)
+    total = errors[name]
+    for codes, scales in terms:
         total.add_(from_e3m0(codes, scales, count))
-    comm.spend(dequantise_work(count * len(terms)))
+    rounded = Codes(*to_e3m0(total))
+    total.sub_(from_e3m0(*rounded, count))
+    comm.spend(dequantise_work(count * (len(terms) + 1)))
     comm.spend(quantise_work(count))
-    return Codes(*to_e3m0(total))
+    return rounded
 
 
 def _start_sum(

@@ -17,8 +17,9 @@ from typing import ClassVar, Literal
 from thinwire.compress.rounding import MeanForm
 from thinwire.errors import InputError, check_choices
 from thinwire.methods._stream import Stream
-from thinwire.methods.base import Method, Traits
+from thinwire.methods.base import Method, Paper, Traits
 from thinwire.methods.rounds import batches_by_speed, check_lr_scale
+from thinwire.methods.streaming import StreamingDiLoCo
 from thinwire.worker import Batch, Worker
 
 
@@ -36,9 +37,9 @@ class Continuous(Method):
     share of a step's samples. So x_r is always the common model θ plus what it has yet to send. A
     worker that has no new step sends zero.
 
-    It draws on four papers. The fragments and their 4 bits are from Streaming DiLoCo (Douillard and
-    others, 2025). The merge that keeps the local progress is from LOSCAR-SGD. Taking whatever work
-    is ready is from Anytime Minibatch (Ferdinand and others, 2019) and Decoupled DiLoCo.
+    It is no paper's method, but draws on four. The fragments and their 4 bits are from Streaming
+    DiLoCo. The merge that keeps the local progress is from LOSCAR-SGD. Taking whatever work is
+    ready is from Anytime Minibatch and Decoupled DiLoCo.
 
     Args:
         max_steps: a worker waits when it has taken so many steps since an average. With equal
@@ -61,6 +62,7 @@ class Continuous(Method):
     lr_scale: float = 1.0
     pace: Literal["auto", "equal", "speed"] = "auto"
 
+    paper: ClassVar[Paper | None] = StreamingDiLoCo.paper
     traits: ClassVar[Traits] = Traits(
         traffic="m·(P−1)/P a round, as often as the links allow",
         staleness="a round, and at most `max_steps` local steps",

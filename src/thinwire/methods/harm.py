@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Sequence
-from dataclasses import fields, replace
+from dataclasses import replace
 
 from torch import nn
 from torch.optim import Optimizer
@@ -29,6 +29,7 @@ from thinwire.methods.odsgd import ODSGD
 from thinwire.methods.powersgd import PowerSGD
 from thinwire.methods.qsgd import QSGD
 from thinwire.methods.saps import SAPS
+from thinwire.methods.table import settings_of
 from thinwire.worker.stepping import is_sgd
 
 _MOMENTUM_SPANS, _STRONG_SPANS = 2, 20
@@ -191,7 +192,7 @@ def _by_rule(method: Method, facts: Facts) -> str:
     """The rule's settings, with the user's others where they go together."""
     kind = type(method)
     rule = RULES[kind](facts)
-    own = {f.name: x for f in fields(method) if (x := getattr(method, f.name)) != f.default}
+    own = settings_of(method)
     try:
         kind(**own | rule)
     except InputError:

@@ -241,6 +241,16 @@ def build_method(name: str, settings: Mapping[str, Any]) -> Method:
     return convert_settings(load_method(name), name, settings)
 
 
+def settings_of(method: Method) -> dict[str, Any]:
+    """The settings that differ from the defaults.
+
+    >>> settings_of(Continuous(lr_scale=1.4))
+    {'lr_scale': 1.4}
+    """
+    values = ((field, getattr(method, field.name)) for field in dataclasses.fields(method))
+    return {field.name: value for field, value in values if value != field.default}
+
+
 def method_from_repr(text: str, kinds: Iterable[type[Method]]) -> Method | None:
     """The method with this `repr`, as a checkpoint stores it, if it is of one of these classes.
 

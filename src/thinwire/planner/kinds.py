@@ -16,6 +16,9 @@ if TYPE_CHECKING:
 
     from thinwire.tasks import Task
 
+_ADAPTED_SIZE = 0.05
+"""Stands for the size of an adapter's weights, half of which begin at zero."""
+
 
 class Kind(NamedTuple):
     """What the rule reads from a model and its optimizers.
@@ -34,21 +37,43 @@ class Kind(NamedTuple):
     adapters: bool
     embeddings: bool
 
+    @property
+    def rate(self) -> float:
+        """See `relative_rate`."""
+        size = max(self.size, _ADAPTED_SIZE) if self.adapters else self.size
+        return relative_rate(self.optimizer, self.peak, size)
+
     def fields(self, steps: int | None) -> dict[str, Any]:
         """Those of a `Situation`, for so many steps of each machine; None if they are unknown."""
         return {
             "optimizer": self.optimizer,
             "steps": steps,
             "adapters": self.adapters,
-            "rate": relative_rate(self.optimizer, self.peak, self.size),
+            "rate": self.rate,
         }
 
 
 def kind_of(model: nn.Module, optimizers: Sequence[torch.optim.Optimizer], trained: int) -> Kind:
     """Of a model with so many trained parameters."""
+    name = type(optimizers[0]).__name__.lower()
+    return _kind(model, name, max(map(peak_rate, optimizers)), trained)
+
+
+def kind_of_task(task: Task, optimizer: str, peak: float) -> Kind:
+    """Of a task's model, alike in all processes."""
+    import torch
+
+    with torch.random.fork_rng(devices=[]):
+        torch.default_generator.manual_seed(0)
+        model = task.model()
+    trained = sum(param.numel() for param in model.parameters() if param.requires_grad)
+    return _kind(model, optimizer, peak, trained)
+
+
+def _kind(model: nn.Module, optimizer: str, peak: float, trained: int) -> Kind:
     return Kind(
-        optimizer=type(optimizers[0]).__name__.lower(),
-        peak=max(map(peak_rate, optimizers)),
+        optimizer=optimizer,
+        peak=peak,
         size=size_of_weights(model),
         adapters=2 * trained < sum(param.numel() for param in model.parameters()),
         embeddings=mostly_embeddings(model),
@@ -85,22 +110,13 @@ def size_of_weights(model: nn.Module) -> float:
     return statistics.median(sizes) if sizes else 0.0
 
 
-def size_of_task(task: Task) -> float:
-    """`size_of_weights` of a task's model, alike in all processes."""
-    import torch
-
-    with torch.random.fork_rng(devices=[]):
-        torch.default_generator.manual_seed(0)
-        return size_of_weights(task.model())
-
-
 def mostly_embeddings(model: nn.Module) -> bool:
-    """Whether most trained parameters are only looked up. An embedding that is tied to an output
-    layer isn't."""
+    """Whether nine tenths of the trained parameters are only looked up, as in a recommender. An
+    embedding that is tied to an output layer isn't."""
     from torch import nn
 
     dense, numel = set(), {id(x): x.numel() for x in model.parameters() if x.requires_grad}
     for module in model.modules():
         if not isinstance(module, nn.Embedding | nn.EmbeddingBag):
             dense.update(map(id, module.parameters(recurse=False)))
-    return 2 * sum(count for key, count in numel.items() if key in dense) < sum(numel.values())
+    return 10 * sum(count for key, count in numel.items() if key in dense) < sum(numel.values())

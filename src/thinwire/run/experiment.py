@@ -13,10 +13,11 @@ from thinwire.elastic import Member, RollCall
 from thinwire.elastic.away import check_away, pause_while_away
 from thinwire.errors import InputError
 from thinwire.methods import Auto, Continuous, DiLoCo, Method, build_method
-from thinwire.methods._fitting import Facts, fitted
+from thinwire.methods._fitting import Facts, fitted, name_of
+from thinwire.methods.table import settings_of
 from thinwire.optim import scale_lr
 from thinwire.planner.advise import advice_for
-from thinwire.planner.kinds import relative_rate, size_of_task
+from thinwire.planner.kinds import kind_of_task
 from thinwire.planner.rule import Advice
 from thinwire.planner.workload import compute_times, workload_of_task
 from thinwire.report.record import End, Line, Run
@@ -203,7 +204,7 @@ def resolve_auto(job: Job, task: Task) -> Job:
         return job
 
     workload = workload_of_task(task, task.name, job.train.batch)
-    plan, size = job.plan(task.num_train), size_of_task(task)
+    plan = job.plan(task.num_train)
     factors: tuple[float, ...] = ()
     # Under "by_speed" the advice goes by the times of equal batches, so that released runs repeat.
     if job.train.proportions:
@@ -212,6 +213,7 @@ def resolve_auto(job: Job, task: Task) -> Job:
         step_times = tuple(seconds * share / job.train.batch for seconds, share in times)
         workload = replace(workload, step_times=step_times)
     steps, optimizer = job.method.steps or plan.steps, plan.optimizer
+    kind = kind_of_task(task, optimizer.name, optimizer.lr)
     by_speed = job.train.split == "equal" and job.method.pace != "equal"
     # `continuous` sends packets of its own, and its workers can't restart after a loss.
     is_elastic = job.wire.losses == "elastic"
@@ -223,18 +225,18 @@ def resolve_auto(job: Job, task: Task) -> Job:
         steps,
         lambda option: may_stream or option.method != "continuous",
         by_speed=by_speed and not is_elastic,
+        rate=kind.rate,
         batch_factors=factors,
     )
-    rate = relative_rate(optimizer.name, optimizer.lr, size)
-    facts = Facts(ranks=job.cluster.size, steps=steps, rate=rate)
+    facts = Facts(ranks=job.cluster.size, steps=steps, rate=kind.rate, embeddings=kind.embeddings)
     if advice.best.method != "continuous":
         method = build_method(advice.best.method, {})
     elif is_elastic:
         method = fitted(DiLoCo, facts)
-        advice = replace(advice, best=replace(advice.best, method="diloco"))
     else:
         method = replace(fitted(Continuous, facts), pace=job.method.pace)
-    return replace(job, method=method, advice=advice)
+    best = replace(advice.best, method=name_of(type(method)), settings=settings_of(method))
+    return replace(job, method=method, advice=replace(advice, best=best))
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -21,10 +21,7 @@ from thinwire.loop.core._steps import GradientRules
 from thinwire.methods import Method, load_method
 from thinwire.methods._fitting import RULES, Facts, fitted, fitted_line, resumed_line
 from thinwire.methods.table import method_from_repr
-from thinwire.planner.kinds import kind_of, relative_rate
-
-_ADAPTED_SIZE = 0.05
-"""Stands for the size of an adapter's weights, half of which begin at zero."""
+from thinwire.planner.kinds import kind_of
 
 
 def is_bare(method: str | Method, settings: Mapping[str, Any]) -> bool:
@@ -41,8 +38,7 @@ def facts_of(model: nn.Module, optimizers: Sequence[Optimizer], ranks: int) -> F
         return facts
     trained = sum(param.numel() for param in model.parameters() if param.requires_grad)
     kind = kind_of(model, optimizers, trained)
-    size = max(kind.size, _ADAPTED_SIZE) if kind.adapters else kind.size
-    return replace(facts, rate=relative_rate(kind.optimizer, kind.peak, size))
+    return replace(facts, rate=kind.rate, embeddings=kind.embeddings)
 
 
 class BareName:

@@ -27,7 +27,7 @@ from thinwire.methods import SSGD, Auto, Continuous, Method, load_method
 from thinwire.methods._fitting import fitted
 from thinwire.methods._stream import rounds_of
 from thinwire.methods.auto import chooses_pace
-from thinwire.methods.table import method_from_repr
+from thinwire.methods.table import method_from_repr, settings_of
 from thinwire.planner.rule import LONGEST_ROUND, TOLERANCE, Advice, Situation, advise
 
 TIMED_STEPS = 7
@@ -195,7 +195,7 @@ class Chooser:
         situation = advice.situation
         gain = _gain_by_speed(situation.step_times)
         if isinstance(self._asked, Auto):
-            text = advice.announcement
+            text = self._with_settings(advice).announcement
         elif situation.by_speed:
             text = f"faster ranks take more steps, which is up to {gain:.1f} times as fast."
         else:
@@ -205,6 +205,10 @@ class Chooser:
             text += f" Steps by speed would be {gain:.1f} times as fast: {self.pacing_hint}."
         if text:
             self._say(text.strip())
+
+    def _with_settings(self, advice: Advice) -> Advice:
+        """The advice as a user would type the method that is at work."""
+        return replace(advice, best=replace(advice.best, settings=settings_of(self._first.method)))
 
     def leave(self) -> None:
         """See `Choosing`."""
@@ -281,9 +285,7 @@ class Chooser:
         first = self._first
         facts = facts_of(first.model, [loop.optimizer for loop in self._loops], self._comm.size)
         rate = self._gather.share(facts.rate)[0]  # the ranks' weights may differ by now
-        for loop in self._loops:
-            loop.cautions.facts = replace(facts, steps=steps, rate=rate)
-        return fitted(Continuous, first.cautions.facts)
+        return fitted(Continuous, replace(facts, steps=steps, rate=rate))
 
     def _switch(self, method: Method) -> None:
         for loop in self._loops:
@@ -356,7 +358,7 @@ class Chooser:
             cause = "the link has become slower" if is_slow else "the ranks' speeds differ"
             opening = f"after step {self._first.steps} {cause}, so"
             if method.exact:
-                self._say(advice.announce(f"{opening} auto changes to"))
+                self._say(self._with_settings(advice).announce(f"{opening} auto changes to"))
             else:
                 self._say(f"{opening} faster ranks take more steps")
 

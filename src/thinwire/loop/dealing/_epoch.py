@@ -115,7 +115,10 @@ class Epochs:
         while not training.deals:
             is_regular = training.attempts == first + count // self._passes
             is_regular |= self._given == self.length  # an epoch's last step may have fewer batches
-            if obstacle := self._late_obstacle() or ("" if is_regular else IRREGULAR):
+            obstacle = self._late_obstacle() or ("" if is_regular else IRREGULAR)
+            if count == WATCHED * self._passes:
+                obstacle = obstacle or self._watched_obstacle()
+            if obstacle:
                 training.refuse(obstacle)
                 return False
             training.set_obstacle("")
@@ -135,11 +138,14 @@ class Epochs:
             self._given += 1
             yield batch
             regular &= training.attempts == first + count // self._passes
+        return self._watched_obstacle() or ("" if regular else IRREGULAR)
+
+    def _watched_obstacle(self) -> str:
         if not self._schedule.explains_rates():
             return "the script sets the learning rate by its own count of steps"
-        if len({loop.steps + loop.decisions.skipped for loop in training.loops}) > 1:
+        if len({loop.steps + loop.decisions.skipped for loop in self._training.loops}) > 1:
             return "the optimizers don't step together"
-        return "" if regular else IRREGULAR
+        return ""
 
     def _read_data(self) -> dict[str, str]:
         """Learn the order of the pass. Returns what must be equal on all ranks."""

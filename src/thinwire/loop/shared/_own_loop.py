@@ -124,6 +124,8 @@ def _end_alike(loop: Loop, sharing: Sharing | None = None) -> None:
 
     Trainable parameters that no loop exchanges stay each rank's own, as a warning has said.
     """
+    if sharing is not None:
+        sharing.restore_edits()
     trained = _trained([loop])
     for name, mean in find_mean(loop.control, Weights(dict(trained), {})).params.items():
         trained[name].data.copy_(mean)

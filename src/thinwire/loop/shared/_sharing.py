@@ -42,6 +42,7 @@ from thinwire.loop.core._catching_up import caught_up
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._model_hooks import add_forward_pre_hook, add_state_dict_hook
 from thinwire.loop.hooks._wrappers import asked_by_thinwire
+from thinwire.loop.shared._equalize import equalize
 from thinwire.loop.shared._mean import (
     AveragingService,
     Mean,
@@ -421,7 +422,7 @@ class Sharing:
         """The method is about to end. Rank 0 may still want to save the last step."""
         self.hide()
         self._swap_out()
-        if self.local and not failed and (self._hooked or self._service):
+        if self.local and not failed and (self._hooked or self._service or self._keeps_averaging):
             first = self._loops[0]
             if lent := self._service is not None and first.ends_at_rest:
                 first.before_last_exchange = functools.partial(self._take_back, self._moment)
@@ -441,6 +442,7 @@ class Sharing:
         assert service is not None
         assert lent is not None
         needed = others_go_on or (self._hooked and service.has_averaged(moment.steps))
+        needed = needed or self._keeps_averaging  # any rank's script may have edited its weights
         with torch.inference_mode(False):
             self._final = lent.on_host() if needed else None
         service.take_back(moment, self._final)
@@ -453,10 +455,29 @@ class Sharing:
         if not always_equal(self.loop.method):
             self.model.note_shared(self.model.weights().params.values())
 
+    def restore_edits(self) -> None:
+        """Bring back weights that the script has put into the model after its last step, such as
+        its best ones. `continuous` has ended with the mean of its steps. All ranks call. Blocks."""
+        if not self._keeps_averaging:
+            return
+        final = self._final
+        edited = self.loop.control.share(final and final.edited, "last edits")
+        if final is None or None in edited or not any(edited):
+            return
+        if edited_unlike(edited) and edited[0] == max(edited):
+            equalize(self.loop.control, final.params)  # a mean would be neither model
+        with torch.inference_mode(False):
+            mean = find_mean(self.loop.control, Weights(final.params, {}))
+            for name, values in (final.params | mean.params).items():
+                self.model.module.get_parameter(name).data.copy_(values)
+            for loop in self._loops:
+                loop.flat.pull()
+
     def settle(self) -> None:
         """Leave one model on all ranks, after the method's last exchange. If the script has saved
         or changed the mean after its last step, that is the model. All ranks call. Blocks."""
         final, module = self._final, self.model.module
+        self.restore_edits()
         reports = self.loop.control.share([self.saved[0] >= 0, final is not None], "last save")
         pinned = any(saved for saved, _ in reports) and all(kept for _, kept in reports)
         own = final if pinned and final is not None else self.model.weights()
