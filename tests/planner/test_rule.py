@@ -9,7 +9,9 @@ import torch
 from torch import nn
 
 from thinwire.cluster import Cluster, Node, Site
-from thinwire.methods import Auto
+from thinwire.methods import Auto, Continuous
+from thinwire.methods._fitting import Facts, fitted
+from thinwire.methods._fragments import parts_of
 from thinwire.planner import make_workload, plan, quick_cluster
 from thinwire.planner.advise import situation_of
 from thinwire.planner.kinds import mostly_embeddings, peak_rate, size_of_weights
@@ -18,7 +20,7 @@ from thinwire.planner.rule import (
     CODING_PASSES,
     FEWEST_ROUNDS,
     FRAGMENTS,
-    LONGEST_ROUND,
+    SAFE_ROUND,
     MAX_STEPS,
     MIN_STEPS,
     MOST_RANKS,
@@ -75,10 +77,24 @@ def test_one_machine_trains_alone():
     assert advice.announcement == 'auto chose method="alone": there is one machine.'
 
 
-def test_ranks_wait_only_for_rounds_beyond_the_bound():
-    assert advise(with_rounds_of(MAX_STEPS)).best.step_time == pytest.approx(1)
-    best = advise(with_rounds_of(3 * MAX_STEPS)).best
-    assert (best.every, best.waiting, best.step_time) == pytest.approx((MAX_STEPS, 2, 3))
+def test_ranks_wait_only_where_a_round_and_a_fragment_take_longer_than_the_bound():
+    longest = MAX_STEPS * FRAGMENTS / (FRAGMENTS + 1)
+    assert advise(with_rounds_of(longest)).best.step_time == pytest.approx(1)
+    best = advise(with_rounds_of(3 * longest)).best
+    assert (best.every, best.waiting, best.step_time) == pytest.approx((longest, 2, 3))
+
+
+@pytest.mark.parametrize("steps", [None, 5, 100, 10**5])
+def test_the_rule_counts_with_the_settings_of_the_bare_name(steps):
+    method = fitted(Continuous, Facts(ranks=2, steps=steps or 0))
+    assert replace(PAIR, steps=steps).max_steps == method.max_steps
+    assert (method.min_steps, method.fragments) == (MIN_STEPS, FRAGMENTS)
+
+
+@pytest.mark.parametrize("num_params", [10**4, 10**8, 10**9])
+def test_the_rule_counts_with_the_fragments_of_the_method(num_params):
+    fragments = parts_of(num_params, Continuous.fragments)
+    assert replace(PAIR, num_params=num_params).num_fragments == len(fragments)
 
 
 @pytest.mark.parametrize(("round_time", "every"), [(0.5, MIN_STEPS), (4 * MIN_STEPS,) * 2])
@@ -113,13 +129,13 @@ def test_direct_sends_are_held_up_by_an_uplink_that_a_ring_passes_once():
             f"more than {MOST_RANKS} ranks",
         ),
         (
-            with_rounds_of(LONGEST_ROUND - 0.1),
-            with_rounds_of(LONGEST_ROUND + 0.9),
-            f"about {LONGEST_ROUND + 1} steps between two averages",
+            with_rounds_of(SAFE_ROUND - 0.1),
+            with_rounds_of(SAFE_ROUND + 0.9),
+            f"about {SAFE_ROUND + 1} steps between two averages",
         ),
         (
-            with_rounds_of(4, steps=4 * FEWEST_ROUNDS + 1),
-            with_rounds_of(4, steps=4 * FEWEST_ROUNDS - 1),
+            with_rounds_of(3, steps=3 * FEWEST_ROUNDS + 1),
+            with_rounds_of(3, steps=3 * FEWEST_ROUNDS - 1),
             f"fewer than {FEWEST_ROUNDS} averages",
         ),
     ],

@@ -27,7 +27,7 @@ from thinwire.planner.predict import (
 )
 from thinwire.planner.result import Objective, Plan
 from thinwire.planner.rounds import Cost, Wire
-from thinwire.planner.rule import MAX_STEPS, TOLERANCE, Advice, Option, Situation, advise
+from thinwire.planner.rule import TOLERANCE, Advice, Option, Situation, advise
 from thinwire.planner.workload import Workload, compute_times, memory_time
 
 Refine: TypeAlias = Callable[
@@ -203,7 +203,7 @@ def _option_row(advice: Advice, job: Workload, ddp: Prediction) -> Prediction:
     if option.method == "continuous":
         if not advice.situation.by_speed:
             settings["pace"] = "equal"
-        cover = option.compute * MAX_STEPS / option.every
+        cover = option.compute * advice.situation.longest_round / option.every
         loss_increase = None if advice.warning else TOLERANCE
     transfer = option.communication - option.latency
     update = option.compute * ddp.update / (ddp.compute + ddp.update)

@@ -30,10 +30,13 @@ MIN_STEPS = 2
 """At most one round begins in so many steps, so that a fast link doesn't waste time on coding."""
 
 MAX_STEPS = 32
-"""The ranks wait for a round that takes more than so many steps."""
+"""A rank waits when it has taken so many steps without an average. See `Situation.max_steps`."""
 
 FRAGMENTS = 4
-"""A round averages the model in so many fragments, one after the other."""
+"""A round averages the model in at least so many fragments, one after the other."""
+
+LARGEST_FRAGMENT = 1 << 23
+"""The most values in a fragment. A large model has more fragments."""
 
 # What a round of `continuous` costs.
 VALUE_BYTES = 0.516
@@ -47,7 +50,7 @@ STATE_BYTES = 6
 
 # Beyond any of these limits, `continuous` may end more than `TOLERANCE` above DDP's loss.
 MOST_RANKS = 4
-LONGEST_ROUND = 8
+SAFE_ROUND = 8
 FEWEST_ROUNDS = 10
 
 _LITTLE = 1.2
@@ -97,6 +100,24 @@ class Situation:
         """The ends of the slow links. Ranks that all share one host count as hosts."""
         count = len(set(self.hosts or ()))
         return count if count > 1 else len(self.step_times)
+
+    @property
+    def max_steps(self) -> int:
+        """The setting that a bare `continuous` gets: a short training has a lower bound."""
+        if not self.steps:
+            return MAX_STEPS
+        return min(max(self.steps // FEWEST_ROUNDS, 4), MAX_STEPS)
+
+    @property
+    def num_fragments(self) -> int:
+        """The fragments in which `continuous` sends the model."""
+        return max(FRAGMENTS, math.ceil(self.num_params / LARGEST_FRAGMENT))
+
+    @property
+    def longest_round(self) -> float:
+        """The most steps in a round. A step that just misses a fragment waits for a whole round,
+        and then for that fragment's sum."""
+        return self.max_steps / (1 + 1 / self.num_fragments)
 
     @property
     def equal_batch_times(self) -> tuple[float, ...]:
@@ -193,19 +214,19 @@ def _exact(situation: Situation) -> Option:
 
 
 def _continuous(situation: Situation) -> Option:
-    """Rounds run beside the steps. They get longer on a slower link, up to `MAX_STEPS`."""
+    """Rounds run beside the steps. On a slower link they get longer, until the ranks must wait."""
     times = situation.step_times
     compute = harmonic_mean(times) if situation.by_speed else max(times)
 
     # A small all-reduce goes up and down a tree. A fragment is scattered and gathered by direct
     # sends, and two hosts simply swap it.
     one_way = situation.latency / (2 * math.floor(math.log2(situation.num_hosts)))
-    latency = FRAGMENTS * one_way * (1 if situation.num_hosts == 2 else 2)
+    latency = situation.num_fragments * one_way * (1 if situation.num_hosts == 2 else 2)
     between_hosts = max(situation.exchange - situation.latency - situation.inside, 0.0)
     transfer = between_hosts * situation.detour * VALUE_BYTES / situation.value_bytes
     round_time = latency + transfer + situation.inside
 
-    every = min(max(round_time / compute, MIN_STEPS), MAX_STEPS)
+    every = min(max(round_time / compute, MIN_STEPS), situation.longest_round)
     return Option(
         method="continuous",
         machines=len(times),
@@ -213,7 +234,7 @@ def _continuous(situation: Situation) -> Option:
         codec=CODING_PASSES * situation.pass_time / every,
         communication=round_time / every,
         latency=latency / every,
-        waiting=max(round_time / MAX_STEPS - compute, 0.0),
+        waiting=max(round_time / situation.longest_round - compute, 0.0),
         sent=_sent(situation, VALUE_BYTES) / every,
         every=every,
     )
@@ -255,7 +276,7 @@ class Advice:
             return ""
         if best.machines > MOST_RANKS:
             cause = f"With more than {MOST_RANKS} ranks"
-        elif best.every > LONGEST_ROUND:
+        elif best.every > SAFE_ROUND:
             cause = f"With about {math.ceil(best.every)} steps between two averages"
         elif steps and steps < FEWEST_ROUNDS * best.every:
             cause = f"With fewer than {FEWEST_ROUNDS} averages in the whole training"

@@ -41,6 +41,10 @@ jitter."""
 _LATE = 32
 """Steps that are averaged where workers don't wait for each other."""
 
+_UNALIGNED = 8
+"""Periods that are averaged where rounds run beside the steps. The two runs end at different places
+of a round, so their closing rounds don't cancel, and must be a small part of the difference."""
+
 
 Simulated = Prediction
 
@@ -197,6 +201,8 @@ def _lengths(method: Method, random: bool) -> tuple[int, int]:
     period, counted = method.period, 2
     if method.sample_steps:
         return _up_to_whole(method.alike_after, period), _up_to_whole(method.sample_steps, period)
+    if method.steps_together and not method.traits.synchronous:
+        return period, _UNALIGNED * period
     if not method.traits.synchronous:
         counted = _LATE
     elif random:
