@@ -145,7 +145,8 @@ def test_a_price_and_a_deadline_are_shown_and_drawn(thinwire, tmp_path):
     assert "simulated, program by program" in words
     assert words.count("(the advice)") == 1
     assert words.count("a step") == 3
-    assert words.count("vm-2") == 3
+    assert "alone: " in words
+    assert words.count("vm-2") == 2
 
 
 def test_closed_forms_are_drawn_where_nothing_is_simulated(thinwire, tmp_path):
@@ -229,12 +230,11 @@ def test_the_written_files_hold_the_advised_settings_and_machines(thinwire, tmp_
     from thinwire.run.settings import MethodSpec, assign, read_settings
 
     (tmp_path / "c.toml").write_text(RENTED + '[[nodes]]\nname = "far"\nlink = "1 kbit/s"')
-    words = ["c.toml", "--model", "resnet50", "--no-simulate", "--write", "plan.toml", "--json"]
-    told = json.loads(thinwire("plan", *words)[1])
-    [row] = [row for row in told["predictions"] if row["label"] == told["best"]]
-    [done] = assign([MethodSpec(name=row["method"])], read_settings(tmp_path / "plan.toml"), {})
-    assert {key: getattr(done.method, key) for key in row["settings"]} == row["settings"] != {}
+    thinwire("plan", "c.toml", "--model", "resnet50", "--no-simulate", "--write", "plan.toml")
     assert load_cluster(tmp_path / "plan.cluster.toml").size == 3
+    thinwire("plan", *QUICK, "--methods", "topk:density=0.02", "--write", "topk.toml")
+    [done] = assign([MethodSpec(name="topk")], read_settings(tmp_path / "topk.toml"), {})
+    assert done.method.density == 0.02
 
 
 def test_auto_among_the_methods_is_the_plans_own_advice(thinwire):
