@@ -203,7 +203,7 @@ def _option_row(advice: Advice, job: Workload, ddp: Prediction) -> Prediction:
     if option.method == "continuous":
         if not advice.situation.by_speed:
             settings["pace"] = "equal"
-        cover = option.compute * advice.situation.longest_round / option.every
+        cover = option.compute * advice.situation.max_round_steps / option.every
         loss_increase = None if advice.warning else TOLERANCE
     transfer = option.communication - option.latency
     update = option.compute * ddp.update / (ddp.compute + ddp.update)

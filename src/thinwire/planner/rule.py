@@ -50,7 +50,7 @@ STATE_BYTES = 6
 
 # Beyond any of these limits, `continuous` may end more than `TOLERANCE` above DDP's loss.
 MOST_RANKS = 4
-SAFE_ROUND = 8
+LONGEST_ROUND = 8
 FEWEST_ROUNDS = 10
 
 _LITTLE = 1.2
@@ -114,7 +114,7 @@ class Situation:
         return max(FRAGMENTS, math.ceil(self.num_params / LARGEST_FRAGMENT))
 
     @property
-    def longest_round(self) -> float:
+    def max_round_steps(self) -> float:
         """The most steps in a round. A step that just misses a fragment waits for a whole round,
         and then for that fragment's sum."""
         return self.max_steps / (1 + 1 / self.num_fragments)
@@ -226,7 +226,7 @@ def _continuous(situation: Situation) -> Option:
     transfer = between_hosts * situation.detour * VALUE_BYTES / situation.value_bytes
     round_time = latency + transfer + situation.inside
 
-    every = min(max(round_time / compute, MIN_STEPS), situation.longest_round)
+    every = min(max(round_time / compute, MIN_STEPS), situation.max_round_steps)
     return Option(
         method="continuous",
         machines=len(times),
@@ -234,7 +234,7 @@ def _continuous(situation: Situation) -> Option:
         codec=CODING_PASSES * situation.pass_time / every,
         communication=round_time / every,
         latency=latency / every,
-        waiting=max(round_time / situation.longest_round - compute, 0.0),
+        waiting=max(round_time / situation.max_round_steps - compute, 0.0),
         sent=_sent(situation, VALUE_BYTES) / every,
         every=every,
     )
@@ -276,7 +276,7 @@ class Advice:
             return ""
         if best.machines > MOST_RANKS:
             cause = f"With more than {MOST_RANKS} ranks"
-        elif best.every > SAFE_ROUND:
+        elif best.every > LONGEST_ROUND:
             cause = f"With about {math.ceil(best.every)} steps between two averages"
         elif steps and steps < FEWEST_ROUNDS * best.every:
             cause = f"With fewer than {FEWEST_ROUNDS} averages in the whole training"
