@@ -48,7 +48,7 @@ def _panel(left: int, machines: int) -> Iterator[str]:
         yield _text(middle, TOP + len(PARAMETERS) * CELL_HEIGHT + 18, link)
         for row, params in enumerate(PARAMETERS.values()):
             workload = make_workload(params=params, step_time=STEP_TIME)
-            advice = advice_for(workload, cluster, "adamw", STEPS)
+            advice = advice_for(workload, cluster, steps=STEPS)
             speedup = max(STEP_TIME / advice.best.batch_time, 1)
             choice = "alone" if advice.one_machine else advice.best.method
             warned = choice == "continuous" and advice.warning

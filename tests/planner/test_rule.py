@@ -134,6 +134,16 @@ def test_direct_sends_are_held_up_by_an_uplink_that_a_ring_passes_once():
             f"about {LONGEST_ROUND + 1} steps between two averages",
         ),
         (
+            with_rounds_of(9, rate=0.08),
+            with_rounds_of(11, rate=0.08),
+            "about 11 steps between two averages",
+        ),
+        (
+            replace(PAIR, step_times=(1.0,) * 4, exchange=5.0, rate=0.3, embeddings=True),
+            replace(PAIR, step_times=(1.0,) * 4, exchange=5.0, rate=0.3),
+            "so high a learning rate on 4 ranks",
+        ),
+        (
             with_rounds_of(3, steps=3 * FEWEST_ROUNDS + 1),
             with_rounds_of(3, steps=3 * FEWEST_ROUNDS - 1),
             f"fewer than {FEWEST_ROUNDS} averages",

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import permutations
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from thinwire.cluster import Cluster
 from thinwire.planner.explain import explained
@@ -35,11 +35,8 @@ Refine: TypeAlias = Callable[
 ]
 
 
-def situation_of(
-    workload: Workload, cluster: Cluster, optimizer: str = "", steps: int | None = None
-) -> Situation:
-    """What the rule needs to know, at the cluster's stated rates; by default with the workload's
-    optimizer and steps."""
+def situation_of(workload: Workload, cluster: Cluster) -> Situation:
+    """What the rule needs to know, at the cluster's stated rates."""
     wire = Wire(cluster)
     updates = update_times(workload, cluster)
     return Situation(
@@ -48,8 +45,7 @@ def situation_of(
         value_bytes=workload.storage.value_bytes,
         exchange=wire.all_reduce(workload.nbytes).seconds,
         latency=wire.all_reduce(4).seconds,
-        optimizer=optimizer or workload.optimizer,
-        steps=steps or workload.steps,
+        steps=workload.steps,
         adapters=workload.storage.frozen_params > workload.num_params,
         pass_time=max(memory_time(node, read=4 * workload.num_params) for node in cluster.nodes),
         detour=_detour(cluster, workload.nbytes),
@@ -74,18 +70,14 @@ def _detour(cluster: Cluster, nbytes: int) -> float:
 def advice_for(
     workload: Workload,
     cluster: Cluster,
-    optimizer: str = "",
-    steps: int | None = None,
     allowed: Callable[[Option], bool] = lambda option: True,
-    by_speed: bool = True,
-    rate: float = 0.0,
-    batch_factors: tuple[float, ...] = (),
+    **known: Any,
 ) -> Advice:
-    """The rule's advice, without methods whose own state would overflow a node's memory."""
+    """The rule's advice, without methods whose own state would overflow a node's memory. `known`
+    has further fields of the `Situation`."""
     nodes = cluster.nodes
     room = len(able_nodes(workload, nodes, "ssgd"))
-    situation = situation_of(workload, cluster, optimizer, steps)
-    situation = replace(situation, by_speed=by_speed, rate=rate, batch_factors=batch_factors)
+    situation = replace(situation_of(workload, cluster), **known)
 
     def fits(option: Option) -> bool:
         return len(able_nodes(workload, nodes, option.method)) >= room

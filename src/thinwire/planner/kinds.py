@@ -46,9 +46,9 @@ class Kind(NamedTuple):
     def fields(self, steps: int | None) -> dict[str, Any]:
         """Those of a `Situation`, for so many steps of each machine; None if they are unknown."""
         return {
-            "optimizer": self.optimizer,
             "steps": steps,
             "adapters": self.adapters,
+            "embeddings": self.embeddings,
             "rate": self.rate,
         }
 

@@ -50,8 +50,14 @@ STATE_BYTES = 6
 
 # Beyond any of these limits, `continuous` may end more than `TOLERANCE` above DDP's loss.
 MOST_RANKS = 4
-LONGEST_ROUND = 8
+LONGEST_ROUND = 16
 FEWEST_ROUNDS = 10
+MOST_DRIFT = 0.8
+"""For the other ranks' steps in a round, times `Situation.rate`. In benchmarks/choosing/advice.py,
+small transformers end about 2.5 % above DDP's loss for each unit of that product."""
+
+_USUAL_RATE = 0.045
+"""Stands for a rate that says little. Four ranks may then take six steps in a round."""
 
 _LITTLE = 1.2
 """A speed-up over one machine that is within the error of its estimate."""
@@ -67,9 +73,9 @@ class Situation:
         exchange: one all-reduce of them, with its latency.
         latency: an all-reduce of a few bytes.
         value_bytes: the size of a parameter.
-        optimizer: its name in lower case.
         steps: of each machine in the whole training; None if unknown.
         adapters: whether most of the model is frozen.
+        embeddings: whether nearly all parameters are rows of which a batch uses few.
         by_speed: whether the loop lets faster machines take more steps.
         pass_time: in which the slowest machine reads 4 bytes for each parameter.
         detour: the time per byte of direct sends between all machines, over the all-reduce's.
@@ -84,9 +90,9 @@ class Situation:
     exchange: float
     latency: float = 0.0
     value_bytes: float = 4
-    optimizer: str = "adamw"
     steps: int | None = None
     adapters: bool = False
+    embeddings: bool = False
     by_speed: bool = True
     pass_time: float = 0.0
     detour: float = 1.0
@@ -94,6 +100,14 @@ class Situation:
     hosts: tuple[int, ...] | None = None
     inside: float = 0.0
     batch_factors: tuple[float, ...] = ()
+
+    @property
+    def longest_round(self) -> float:
+        """The most steps between two averages with which the loss should end near DDP's."""
+        # Adapters and embeddings bear high rates, and SGD's rate doesn't tell how far it moves.
+        is_telling = self.rate and not (self.adapters or self.embeddings)
+        drift = (len(self.step_times) - 1) * (self.rate if is_telling else _USUAL_RATE)
+        return min(MOST_DRIFT / drift, LONGEST_ROUND)
 
     @property
     def num_hosts(self) -> int:
@@ -276,7 +290,9 @@ class Advice:
             return ""
         if best.machines > MOST_RANKS:
             cause = f"With more than {MOST_RANKS} ranks"
-        elif best.every > LONGEST_ROUND:
+        elif self.situation.longest_round < MIN_STEPS:
+            cause = f"With so high a learning rate on {best.machines} ranks"
+        elif best.every > self.situation.longest_round:
             cause = f"With about {math.ceil(best.every)} steps between two averages"
         elif steps and steps < FEWEST_ROUNDS * best.every:
             cause = f"With fewer than {FEWEST_ROUNDS} averages in the whole training"

@@ -221,12 +221,10 @@ def resolve_auto(job: Job, task: Task) -> Job:
     advice = advice_for(
         workload,
         job.cluster,
-        optimizer.name,
-        steps,
         lambda option: may_stream or option.method != "continuous",
         by_speed=by_speed and not is_elastic,
-        rate=kind.rate,
         batch_factors=factors,
+        **kind.fields(steps),
     )
     facts = Facts(ranks=job.cluster.size, steps=steps, rate=kind.rate, embeddings=kind.embeddings)
     if advice.best.method != "continuous":

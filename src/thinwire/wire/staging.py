@@ -104,9 +104,10 @@ class HostCopy:
             comm: of the program that waits; others of its thread go on meanwhile.
         """
         if self._event is not None:
-            if comm is not None:
+            if comm is None:
+                self._event.synchronize()
+            else:
                 comm.until(self._event.query)
-            self._event.synchronize()
             self._event = None
         return self._copies
 

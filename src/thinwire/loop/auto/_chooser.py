@@ -16,7 +16,6 @@ from dataclasses import replace
 
 from thinwire._base.advice import method_words, worded
 from thinwire._base.patching import Patch
-from thinwire.loop.auto._bare import facts_of
 from thinwire.loop.auto._drift import GradientSigns
 from thinwire.loop.auto._links import Link, spare_host_memory, time_link
 from thinwire.loop.auto._reviews import Report, Reviews
@@ -24,10 +23,11 @@ from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._steps import rules_for
 from thinwire.loop.core._timing import StepTimer
 from thinwire.methods import SSGD, Auto, Continuous, Method, load_method
-from thinwire.methods._fitting import fitted
+from thinwire.methods._fitting import Facts, fitted
 from thinwire.methods._stream import rounds_of
 from thinwire.methods.auto import chooses_pace
 from thinwire.methods.table import method_from_repr, settings_of
+from thinwire.planner.kinds import Kind, kind_of
 from thinwire.planner.rule import LONGEST_ROUND, TOLERANCE, Advice, Situation, advise
 
 TIMED_STEPS = 7
@@ -40,6 +40,9 @@ _SLOW_WAITS = 0.2
 
 _WATCHED_STEPS = 64
 """Steps over which the rounds of `continuous` are counted."""
+
+_SLOWER = 2
+"""Rounds must be so many times as long as the last that were announced, for a further line."""
 
 _STORED = ("auto", "ssgd", "continuous", "localsgd", "diloco", "streaming", "sparseloco")
 """The methods that a checkpoint of `auto` may hold, also one of an earlier release."""
@@ -233,11 +236,12 @@ class Chooser:
         numel = sum(map(len, vectors))
         nbytes = sum(vector.nbytes for vector in vectors)
         own = [seconds, spare_host_memory(), self._length(), self.pacing_hint, self._batch_factor]
-        reports = self._gather.share(own)
+        kind = kind_of(self._first.model, [loop.optimizer for loop in self._loops], numel)
+        reports = self._gather.share([*own, list(kind)])
         if len(reports) < self._comm.size:
             self._give_up()
             return None
-        times, spare, lengths, hints, factors = zip(*reports, strict=True)
+        times, spare, lengths, hints, factors, kinds = zip(*reports, strict=True)
         times = tuple(max(step_time, 1e-9) for step_time in times)
         if isinstance(self._asked, Continuous):  # its own traffic would disturb the probes
             link = Link(nbytes)
@@ -254,10 +258,10 @@ class Chooser:
             exchange=link.exchange,
             inside=link.inside,
             pass_time=link.byte_time * 4 * numel,
-            steps=max(lengths) or None,
             by_speed=is_free and _gain_by_speed(times) >= _UNEVEN,
             hosts=self._comm.hosts,
             batch_factors=factors if all(factors) else (),
+            **Kind(*kinds[0]).fields(max(lengths) or None),  # the ranks' weights may differ by now
         )
         if self._are_apart:
             return advise(situation, lambda option: option.method != "ssgd")
@@ -271,21 +275,14 @@ class Chooser:
             method = method if method.exact else SSGD()
         else:
             if isinstance(self._asked, Auto):
-                method = self._fitted(situation.steps or 0)
+                method = _fitted(situation)
             assert isinstance(method, Continuous)
             method = replace(method, pace="speed" if situation.by_speed else self._asked.pace)
             self._are_apart = True
-            self._longest_round = 2 * advice.best.every if advice.warning else LONGEST_ROUND
+            self._longest_round = max(situation.longest_round, _SLOWER * advice.best.every)
         self.speeds = [1 / seconds for seconds in situation.step_times]
         if method != self._first.method:
             self._switch(method)
-
-    def _fitted(self, steps: int) -> Method:
-        """`continuous` with the settings of its bare name."""
-        first = self._first
-        facts = facts_of(first.model, [loop.optimizer for loop in self._loops], self._comm.size)
-        rate = self._gather.share(facts.rate)[0]  # the ranks' weights may differ by now
-        return fitted(Continuous, replace(facts, steps=steps, rate=rate))
 
     def _switch(self, method: Method) -> None:
         for loop in self._loops:
@@ -371,7 +368,7 @@ class Chooser:
         self._counted = steps, rounds
         length = (steps - began) / (rounds - before + 1) if rounds >= before else 0
         if length > self._longest_round and not self._comm.rank:
-            self._longest_round = 2 * length
+            self._longest_round = _SLOWER * length
             self._say(
                 f"by step {steps} the link allows only one average in {length:.0f} steps, so the "
                 f"loss may end more than {TOLERANCE:g} % above DDP's. Use a faster link, or "
@@ -380,6 +377,17 @@ class Chooser:
 
     def _say(self, text: str) -> None:
         self._first.say(text)
+
+
+def _fitted(situation: Situation) -> Method:
+    """`continuous` with the settings of its bare name."""
+    facts = Facts(
+        ranks=len(situation.step_times),
+        steps=situation.steps or 0,
+        rate=situation.rate,
+        embeddings=situation.embeddings,
+    )
+    return fitted(Continuous, facts)
 
 
 def _gain_by_speed(step_times: Sequence[float]) -> float:

@@ -1,0 +1,112 @@
+"""`continuous` codes on a GPU that has room and in main memory otherwise, and waits for neither."""
+
+import gc
+import time
+import warnings
+
+import pytest
+import standin
+import torch
+import torch.distributed as dist
+from gpus import become_host
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+import thinwire as tw
+from thinwire.loop.core._running import running
+from thinwire.testing.processes import run_processes
+
+pytestmark = pytest.mark.device(gpus=2)
+
+WIDTH, LAYERS, STEPS = 256, 8, 22
+TIMED = 8
+"""The first steps wait for the GPU to time it, and a later one to compare the ranks' data."""
+NUM_PARAMS = LAYERS * WIDTH * WIDTH
+
+
+def trained(method, pause_at=None, **settings):
+    """What a training of a fresh model has needed, and what it has learnt."""
+    gc.collect()
+    before = torch.cuda.memory_allocated()
+    torch.manual_seed(0)
+    net = nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(LAYERS))).cuda()
+    first = nn.utils.parameters_to_vector(net.parameters()).detach().cpu()
+    ddp = DistributedDataParallel(net)
+    optimizer = torch.optim.SGD(net.parameters(), 0.01)
+    hook = method and tw.ddp_hook(ddp, method=method, **settings)
+    x = torch.ones(1, WIDTH).cuda()
+    for step in range(STEPS):
+        if step == TIMED:
+            torch.cuda.reset_peak_memory_stats()
+            counts = standin.counts()
+        # Rank 0 moves every weight by -0.01 in each step, and rank 1 by -0.03.
+        loss = 0 * ddp(x).sum() + (1 + 2 * dist.get_rank()) * sum(map(torch.sum, net.parameters()))
+        loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if step == pause_at and dist.get_rank() == 0:
+            time.sleep(3)
+    now = standin.counts()
+    outcome = {
+        "peak": (torch.cuda.max_memory_allocated() - before) / NUM_PARAMS,
+        "waits": now.waits - counts.waits,
+        "to host": (now.bytes_to_host - counts.bytes_to_host) / NUM_PARAMS / (STEPS - TIMED),
+    }
+    if method == "continuous":
+        outcome["state"] = running[0].worker.state.theta.device.type
+    if hook:
+        hook.close()
+    change = nn.utils.parameters_to_vector(net.parameters()).detach().cpu() - first
+    return outcome | {"change": change}
+
+
+def host(rank, size):
+    warnings.simplefilter("ignore")
+    become_host(rank)
+    # cuBLAS takes a workspace for each thread that multiplies, which is no part of the figures.
+    nn.Linear(4, 4, bias=False).cuda()(torch.ones(2, 4).cuda()).sum().backward()
+    dist.init_process_group("nccl")
+    outcomes = {"ddp": trained(None)}
+    torch.cuda.empty_cache()
+    total = torch.cuda.get_device_properties(torch.cuda.current_device()).total_memory
+    # As much as DDP has needed. With a larger GPU on rank 0, the ranks code in different places.
+    reserved = torch.cuda.max_memory_reserved()
+    outcomes["local"] = trained("localsgd", every=1000)
+    outcomes["roomy"] = trained("continuous", pace="equal")
+    outcomes["paused"] = trained("continuous", pause_at=4, pace="equal")
+    torch.cuda.empty_cache()
+    torch.cuda.reset_peak_memory_stats()
+    if rank == 1:
+        torch.cuda.set_per_process_memory_fraction(reserved / total)
+    outcomes["full"] = trained("continuous", pace="equal")
+    return outcomes
+
+
+@pytest.fixture(scope="module")
+def ranks():
+    outcomes = run_processes(host, 2, deadline=600, env={"STANDIN_COPY_MS": "2"})
+    assert all(isinstance(outcome, dict) for outcome in outcomes), outcomes
+    return outcomes
+
+
+@pytest.mark.parametrize("name", ["roomy", "paused", "full"])
+def test_both_ranks_end_with_the_mean_of_their_steps(ranks, name):
+    first, second = (rank[name]["change"] for rank in ranks)
+    assert first.equal(second)
+    torch.testing.assert_close(first, torch.full_like(first, -0.02 * STEPS), rtol=0.01, atol=0)
+
+
+def test_with_room_only_the_codes_leave_the_gpu(ranks):
+    for rank in ranks:
+        assert rank["roomy"]["state"] == "cuda"
+        assert 0 < rank["roomy"]["to host"] < 0.6
+
+
+def test_what_fits_under_ddp_fits_with_the_state_in_main_memory(ranks):
+    assert [rank["full"]["state"] for rank in ranks] == ["cuda", "cpu"]
+    assert ranks[1]["full"]["peak"] < ranks[1]["ddp"]["peak"]
+
+
+@pytest.mark.parametrize("name", ["roomy", "full"])
+def test_the_averaging_adds_no_wait_for_the_gpu(ranks, name):
+    assert ranks[1][name]["waits"] <= ranks[1]["local"]["waits"]

@@ -1,0 +1,170 @@
+"""`continuous` in scripts on real ranks: whatever the timing, they evaluate and keep one model."""
+
+from __future__ import annotations
+
+import copy
+import time
+
+import pytest
+import torch
+import torch.distributed as dist
+from framework_hosts import fitted, gathered, one_model, said, trainer_for, vector
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+import thinwire as tw
+
+pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("on_hosts")]
+on_two_and_three = pytest.mark.parametrize("num_hosts", [2, 3])
+
+WIDTH = 128
+TOKENS = torch.arange(WIDTH)
+
+
+class Tied(nn.Module):
+    """Learns each token's successor, with one matrix for input and output and a frozen layer."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.rows = nn.Embedding(WIDTH, WIDTH)
+        nn.init.normal_(self.rows.weight, std=0.1)
+        self.frozen = nn.Linear(WIDTH, WIDTH).requires_grad_(False)
+        self.hidden = nn.Linear(WIDTH, WIDTH)
+        self.out = nn.Linear(WIDTH, WIDTH, bias=False)
+        self.out.weight = self.rows.weight
+
+    def forward(self, tokens):
+        logits = self.out(self.hidden(self.frozen(self.rows(tokens))))
+        return nn.functional.cross_entropy(logits.float(), (tokens + 1) % WIDTH)
+
+
+class Script:
+    """Each rank sees only its own tokens, so a low loss on all needs every rank's updates."""
+
+    def __init__(self, hooked=True, dtype=torch.float32, scaled=False):
+        self.net = Tied().to(dtype)
+        trained = [param for param in self.net.parameters() if param.requires_grad]
+        self.optimizer = torch.optim.Adam(trained, 0.01)
+        self.scaler = torch.GradScaler("cpu", enabled=scaled)
+        self.model = DistributedDataParallel(self.net) if hooked else self.net
+        if hooked:
+            tw.ddp_hook(self.model, method="continuous", pace="equal", deadline=60)
+        else:
+            tw.distribute(self.net, self.optimizer, method="continuous", pace="equal", deadline=60)
+
+    def train(self, steps, overflows=(), pause=0.003):
+        self.model.train()
+        for step in range(steps):
+            self.optimizer.zero_grad()
+            loss = self.model(TOKENS[tw.rank() :: tw.size()])
+            self.scaler.scale(loss * (torch.inf if step in overflows else 1)).backward()
+            self.scaler.step(self.optimizer)
+            self.scaler.update()
+            time.sleep(pause)
+        return self
+
+
+def loss_of(weights):
+    net = Tied()
+    net.load_state_dict(weights)
+    return net(TOKENS).item()
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("hooked", [True, False])
+def test_tied_frozen_and_half_weights_learn_from_all_ranks(hooked, dtype):
+    script = Script(hooked, dtype).train(40)
+    tw.finish()
+    one_model(script.net)
+    assert loss_of(script.net.state_dict()) < 0.1
+    assert script.net.out.weight is script.net.rows.weight
+    assert script.net.frozen.weight.equal(Tied().to(dtype).frozen.weight)
+
+
+def test_steps_that_overflow_on_one_rank_harm_no_other():
+    script = Script(scaled=True).train(40, overflows=(0, 5, 6) if tw.rank() else ())
+    tw.finish()
+    one_model(script.net)
+    assert loss_of(script.net.state_dict()) < 0.1
+
+
+@on_two_and_three
+def test_rank_0_saves_the_ranks_mean_while_the_others_train_on():
+    with said() as messages:
+        script = Script().train(30, pause=0.003 if tw.rank() else 0.01)
+        if tw.rank() == 0:
+            torch.save(script.net.state_dict(), "middle")
+        script.train(60, pause=0.01)
+        if tw.rank() == 0:
+            torch.save(script.net.state_dict(), "last")
+        tw.finish()
+    assert not any("own model" in text or "own weights" in text for text in messages())
+    final = one_model(script.net)
+    if tw.rank() == 0:
+        assert loss_of(torch.load("middle")) < 0.5
+        saved = Tied()
+        saved.load_state_dict(torch.load("last"))
+        assert vector(saved) == final
+
+
+@on_two_and_three
+def test_all_ranks_evaluate_one_model_after_a_barrier():
+    script = Script().train(20)
+    dist.barrier()
+    with torch.no_grad():
+        loss = script.model.eval()(TOKENS).item()
+    assert gathered(loss) == [loss] * tw.size()
+    script.train(5)
+    tw.finish()
+
+
+@pytest.mark.parametrize("only_rank_0", [False, True])
+@pytest.mark.parametrize("hooked", [True, False])
+def test_weights_that_are_loaded_after_the_last_step_stay(hooked, only_rank_0):
+    best = copy.deepcopy(Tied().state_dict())
+    script = Script(hooked).train(10)
+    if tw.rank() == 0 or not only_rank_0:
+        script.net.load_state_dict(best)
+    tw.finish()
+    assert one_model(script.net) == vector(Tied())
+
+
+@pytest.mark.parametrize("num_hosts", [3])
+def test_weights_that_are_loaded_between_steps_survive_the_four_bits(num_hosts):
+    best = copy.deepcopy(Tied().state_dict())
+    script = Script().train(20)
+    moved = torch.dist(script.net.rows.weight, best["rows.weight"])
+    script.optimizer.param_groups[0]["lr"] = 0.0
+    script.train(30, pause=0.01)
+    script.net.load_state_dict(best)
+    script.train(40, pause=0.01)
+    tw.finish()
+    assert torch.dist(script.net.rows.weight, best["rows.weight"]) < 0.01 * moved
+
+
+def test_a_layer_that_is_unfrozen_later_is_averaged_too():
+    script = Script().train(10)
+    script.net.frozen.requires_grad_(True)
+    script.optimizer.add_param_group({"params": list(script.net.frozen.parameters())})
+    script.train(30)
+    tw.finish()
+    one_model(script.net)
+    assert loss_of(script.net.state_dict()) < 0.1
+    assert not script.net.frozen.weight.equal(Tied().frozen.weight)
+
+
+def test_a_rank_with_fewer_batches_holds_up_no_other():
+    script = Script(hooked=False).train(80 if tw.rank() else 30, pause=0)
+    tw.finish()
+    one_model(script.net)
+
+
+def test_a_trainer_and_lightning_end_with_one_model():
+    trainer = trainer_for("continuous", eval_strategy="steps", eval_steps=4, save_strategy="epoch")
+    trainer.train()
+    one_model(trainer.model)
+    losses = [entry["eval_loss"] for entry in trainer.state.log_history if "eval_loss" in entry]
+    assert losses[-1] < losses[0]
+    assert gathered(losses) == [losses] * 2
+    one_model(fitted(method="continuous"))
