@@ -27,6 +27,7 @@ def normal(*shape):
 @pytest.fixture
 def assert_same_bits(monkeypatch):
     def check(module, compute):
+        monkeypatch.setattr(few_bits, "has_round_kernels", lambda: False)
         plain = [digest(x) for x in compute()]
         monkeypatch.setattr(module, "_COMPILED_FROM", 1)
         assert [digest(x) for x in compute()] == plain

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import sys
 from types import ModuleType
 
 import torch
@@ -24,6 +25,11 @@ def round_kernels(x: torch.Tensor, least: int) -> ModuleType | None:
     many elements. Smaller ones aren't worth loading numba."""
     suited = x.is_cpu and x.dtype == torch.float32 and x.is_contiguous() and not x.requires_grad
     return load_kernels(_ROUNDS) if suited and x.numel() >= least else None
+
+
+def has_round_kernels() -> bool:
+    """Whether `round_kernels` has loaded its module."""
+    return _ROUNDS in sys.modules
 
 
 def loaded() -> bool:

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Sequence
+from types import ModuleType
 
 import numpy as np
 import torch
 import torch.nn.functional as F
 
-from thinwire.compress._native import round_kernels
+from thinwire.compress._native import has_round_kernels, round_kernels
 from thinwire.compress.qsgd import pack_bits, unpack_bits
 
 BLOCK = 256
@@ -24,9 +25,14 @@ _COMPILED_FROM = 1 << 17
 _MAGNITUDES = (0.0, *(2.0**power for power in range(-6, 1)))
 
 
-def prepare_few_bits(x: torch.Tensor) -> None:
-    """Load the compiled kernels now if they would code this vector, so that no step waits."""
-    round_kernels(x, _COMPILED_FROM)
+def prepare_few_bits(x: torch.Tensor, least: int = _COMPILED_FROM) -> None:
+    """Load the compiled kernels now if this vector has so many values, so that no step waits."""
+    round_kernels(x, least)
+
+
+def _e3m0_kernels(x: torch.Tensor) -> ModuleType | None:
+    """Loading takes a second. From then on they code even short vectors ten times as fast."""
+    return round_kernels(x, 1 if has_round_kernels() else _COMPILED_FROM)
 
 
 @functools.cache
@@ -44,7 +50,7 @@ def to_e3m0(x: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     >>> from_e3m0(*to_e3m0(torch.tensor([8.0, -3.9, 1.2, 0.01])), 4).tolist()
     [8.0, -4.0, 1.0, 0.0]
     """
-    count, native = x.numel(), round_kernels(x, _COMPILED_FROM)
+    count, native = x.numel(), _e3m0_kernels(x)
     if native or x.is_meta or not count:
         codes = x.new_empty(-(-count // 2), dtype=torch.uint8)
         scales = x.new_empty(-(-count // BLOCK), dtype=torch.float32)
@@ -66,7 +72,7 @@ def from_e3m0(codes: torch.Tensor, scales: torch.Tensor, count: int) -> torch.Te
         return values
     levels = _levels_on(scales.device)
     fit = len(codes) == -(-count // 2) and len(scales) == -(-count // BLOCK)
-    if fit and (native := round_kernels(values, _COMPILED_FROM)):
+    if fit and (native := _e3m0_kernels(values)):
         native.from_e3m0(codes.numpy(), scales.numpy(), BLOCK, levels.numpy(), values.numpy())
         return values
     values = levels[unpack_bits(codes, 4, count).int()]

@@ -20,7 +20,7 @@ import torch
 from thinwire._base.devices import spare_memory
 from thinwire._base.flat import pieces
 from thinwire.compress.cost import dequantise_work, quantise_work
-from thinwire.compress.few_bits import BLOCK, from_e3m0, prepare_few_bits, to_e3m0
+from thinwire.compress.few_bits import BLOCK, from_e3m0, to_e3m0
 from thinwire.methods.background import Codes, sum_of_codes
 from thinwire.wire.base import Comm
 from thinwire.wire.staging import HostCopy, copied_to, on_accelerator
@@ -105,7 +105,6 @@ class Fragment:
         self._sums: list[_Sum] = []
         self._correction: torch.Tensor | None = None
         self._errors: dict[str, torch.Tensor] = {}
-        prepare_few_bits(self._theta)
 
     @property
     def has_news(self) -> bool:

@@ -18,6 +18,7 @@ import torch
 
 from thinwire import collectives
 from thinwire._base.flat import digest
+from thinwire.compress.few_bits import prepare_few_bits
 from thinwire.errors import DeadlineError, ThinwireError
 from thinwire.methods._fragments import Fragment, has_room, parts_of
 from thinwire.methods.outer import outside
@@ -30,6 +31,9 @@ _KEY = "stream"
 
 _SHORTEST_PAUSE, _LONGEST_PAUSE = 0.001, 0.1
 """Seconds between two looks of a worker that waits for an average."""
+
+_COMPILED_FROM = 1 << 14
+"""Weights from which the compiled kernels pay for their loading, since rounds are frequent."""
 
 _serial = itertools.count()
 """Names the streams of a process. After a restart, the last one may still be ending its round."""
@@ -233,6 +237,8 @@ class Stream:
         for index, part in enumerate(parts):
             if len(set(versions[index])) > 1:
                 collectives.broadcast(w.comm, self._theta[part], 0, tag=("stream", index))
+        # Also with a GPU, the task adds up its part of each sum in main memory.
+        prepare_few_bits(self._theta, _COMPILED_FROM)
         if has_room(w.params, parts):
             self._theta = self._theta.to(w.params.device)
             w.state.theta = self._theta
