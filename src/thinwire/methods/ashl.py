@@ -25,7 +25,7 @@ _DRIFT = 0.25
 _JUMP = 2.0  # a script's worker whose steps are off by this factor twice is profiled anew at once
 _PLATEAU = 0.98
 _LOW = 0.15
-_LATEST = 0.75  # of a script's training, after which the fine stage begins at any loss
+_LATEST = 0.75  # of a training, after which the fine stage begins at any loss
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,8 +52,9 @@ class ASHL(Served):
         density: share of entries in a fine commit, in (0, 1]; from 0.5 on it is dense.
         bound: cycles that a worker may be ahead in the fine stage.
         threshold: training loss below which the fine stage starts. With 0 it starts when the loss
-            falls by less than 2 % in ten cycles, or reaches 15 % of the first. In a script of
-            known length, the adaptive variant starts it after three quarters at the latest.
+            falls by less than 2 % in ten cycles, or reaches 15 % of the first. In a task, and in a
+            script of known length, the adaptive variant starts it after three quarters at the
+            latest.
         variant: "released": one density for all workers and tensors, unsent entries are lost, and
             profiles are kept. "adaptive": workers with slack send more, unsent entries are carried
             over, and a worker whose cycle is 25 % off five times in a row causes a new plan.

@@ -89,7 +89,7 @@ class Rule(ABC):
         center: the model.
         workers: that have joined and not left, each with its clock. A newcomer's clock starts at
             the slowest worker's; rules that need clocks advance them.
-        progress: the share of a script's training that is done; 0 where that isn't known.
+        progress: the share of the training that is done; 0 where that isn't known.
         may_warm_up: whether the workers' first steps may be much slower than their later ones.
     """
 
@@ -327,7 +327,8 @@ def _drive(s: Server, rule: Rule, local_steps: bool) -> None:
         elif samples < s.plan.samples:
             numbers = dict(came.numbers)
             meetings.committed(rank, numbers)
-            rule.progress = meetings.progress
+            # A script's ranks tell their places, and its plan is endless. A task's plan ends.
+            rule.progress = max(meetings.progress, samples / s.plan.samples)
             used = int(numbers.pop("samples", s.plan.shares[rank]))
             tensors = tuple(x.to(s.params.device) for x in came.tensors)
             weights = weighing.update_weights if weighing else ()
