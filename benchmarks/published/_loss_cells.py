@@ -17,7 +17,7 @@ from thinwire.cluster.trace import Trace
 from thinwire.errors import NonFiniteError
 from thinwire.loop.auto._bare import facts_of, is_bare
 from thinwire.methods import Method, build_method, load_method
-from thinwire.methods._fitting import fitted
+from thinwire.methods._fitting import fitted, is_slow_link
 from thinwire.report.record import Eval, Line
 from thinwire.run._tasks.parts import with_parts
 from thinwire.run.experiment import Job, resolve_auto, run_virtual
@@ -146,7 +146,12 @@ def method_of(trial: Trial) -> Method:
         return build_method(name, {"rank": POWERSGD_RANK} if name == "powersgd" else {})
     model = trial.first_model()
     facts = facts_of(model, [trial.optimizer(model)], trial.ranks)
-    return fitted(load_method(name), replace(facts, steps=trial.batches // trial.ranks))
+    # The script's timed exchange takes at least as long as the model on the slowest host's link.
+    nbytes = sum(param.nbytes for param in model.parameters())
+    seconds = nbytes / min(node.egress for node in cluster_of(trial.cell.column).nodes)
+    steps = trial.batches // trial.ranks
+    facts = replace(facts, steps=steps, slow_link=is_slow_link(seconds, nbytes))
+    return fitted(load_method(name), facts)
 
 
 def with_fixed_time(job: Job) -> Job:

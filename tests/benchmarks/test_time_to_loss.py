@@ -6,6 +6,7 @@ import re
 import shutil
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -47,6 +48,13 @@ def test_the_shipped_comparison_has_the_tuned_rates_lengths_and_settings(search,
         assert job.train.lr == trial.lr
         assert ready.steps[job.label] * trial.ranks == pytest.approx(trial.batches, abs=4)
         assert job.label == "auto" or job.method == cells.method_of(trial)
+
+
+def test_the_shipped_comparison_adds_no_sparse_traffic_to_named_settings():
+    request = compare.with_defaults(cluster="uneven-hosts")
+    methods = ("ashl:variant=released", "adsp")
+    ready = compare._prepare(replace(request, methods=methods, given={"adsp.density": 1.0}))
+    assert [job.method.down for job in ready.jobs] == ["none", "none"]
 
 
 def test_a_sleep_follows_the_batchs_size_but_for_a_tenth():

@@ -2,6 +2,7 @@
 
 import copy
 import re
+from unittest import mock
 
 import pytest
 import torch
@@ -13,6 +14,7 @@ from torch.optim.lr_scheduler import CosineAnnealingLR
 from torch.utils.data import DataLoader
 
 import thinwire as tw
+from thinwire.loop.auto._bare import BareName
 from thinwire.loop.core._running import running
 from thinwire.methods import METHODS
 from thinwire.methods._fitting import RULES, name_of
@@ -76,6 +78,16 @@ def test_a_resumed_run_keeps_the_settings_of_its_checkpoint(name, published):
     resumed, same = train("saved", length=40_000, method=name)
     assert resumed == method
     assert weights == same or not method.traits.synchronous
+
+
+@pytest.mark.parametrize("was_slow", [False, True])
+def test_a_run_resumes_with_its_traffic_on_another_link(was_slow):
+    with mock.patch.object(BareName, "_is_slow", return_value=was_slow):
+        method, _ = train("saved", method="adsp")
+    with mock.patch.object(BareName, "_is_slow", return_value=not was_slow):
+        resumed, _ = train("saved", method="adsp")
+    assert resumed == method
+    assert (method.down == "topk") == was_slow
 
 
 @pytest.mark.parametrize("static_graph", [False, True])

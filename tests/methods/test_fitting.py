@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from thinwire.errors import InputError
-from thinwire.methods import ADSP, SSGD, GTopK, TopK, build_method
+from thinwire.methods import ADSP, ASHL, SSGD, GTopK, TopK, build_method
 from thinwire.methods._fitting import RULES, Facts, fitted, fitted_line
 from thinwire.methods.harm import Cautions
 from thinwire.methods.table import method_from_repr
@@ -32,6 +32,24 @@ def test_a_sparse_rule_sends_less_than_a_sixth(kind, ranks):
     method = replace(fitted(kind, Facts(ranks=ranks, on_buckets=True)), packing="plain")
     sparse, dense = (sum(each.sent_bytes(10**6, ranks, 1)) for each in (method, SSGD()))
     assert dense / 8 < sparse < dense / 6
+
+
+def test_a_slow_link_gets_sparse_replies_unless_ashl_would_lose_by_them():
+    def replies(kind, optimizer, slow_link):
+        return fitted(kind, Facts(ranks=4, optimizer=optimizer, slow_link=slow_link)).down
+
+    for kind, optimizer in itertools.product((ADSP, ASHL), ("SGD", "AdamW")):
+        assert replies(kind, optimizer, False) == "none"
+        assert (replies(kind, optimizer, True) == "none") == ((kind, optimizer) == (ASHL, "AdamW"))
+
+
+def test_a_slow_link_s_settings_get_no_warning_of_batch_norm_when_they_are_written_out():
+    facts = Facts(ranks=2, steps=400, optimizer="SGD")
+    cautions = Cautions(fitted(ADSP, replace(facts, slow_link=True)), 1, 2)
+    cautions.facts = facts
+    cautions.begin(torch.nn.BatchNorm1d(2))
+    cautions.length(400)
+    assert not cautions.given
 
 
 def test_only_adam_below_a_high_rate_gets_longer_steps():

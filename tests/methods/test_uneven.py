@@ -418,6 +418,13 @@ def test_ashl_switches_at_the_threshold_or_a_plateau_and_then_bounds_staleness(
     assert [bool(commit(rule, 0, loss=fall**20)) for _ in range(4)] == [True] * 3 + [not fine]
 
 
+def test_ashl_begins_its_fine_stage_in_a_task_whose_loss_still_falls():
+    task = Wide(dim=200)
+    trained = timed(ASHL(), cluster_of(task, (1, 2), (1, 1), server=0.01), 100, task, lr=0.001)
+    stages = [line.values["fine_stage"] for line in trained.values if "fine_stage" in line.values]
+    assert (stages[0], stages[-1]) == (False, True)
+
+
 def test_ashl_carries_unsent_entries_over_unless_it_is_as_released(run_method):
     def moved(method: Method, lr: float = 1e-3) -> torch.Tensor:
         return run_method(method, 1, task=Quadratic(noise=0), steps=6, lr=lr, momentum=0).params[-1]
@@ -516,7 +523,7 @@ def test_the_server_knows_each_workers_copy_exactly(method, monkeypatch):
 def test_ashl_plans_with_the_time_of_sparse_transfers():
     task = Wide(dim=20000)
     cluster = cluster_of(task, (1, 2), (50, 100), server=0.01)
-    plan = timed(SPARSE[0], cluster, 160, task).values[-1].values
+    plan = timed(replace(SPARSE[0], threshold=1e-30), cluster, 160, task).values[-1].values
     assert plan["worker 1: profiled_link_time"] == pytest.approx(100, rel=0.05)
     # Cycles of 8 · 2 + 2 · 0.1 · 100 s, of which worker 0's transfers take 10.
     assert [plan[f"worker {i}: planned_steps"] for i in (0, 1)] == [26, 8]

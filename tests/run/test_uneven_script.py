@@ -38,13 +38,26 @@ dist.destroy_process_group()
 
 @pytest.mark.slow
 @pytest.mark.distributed
-def test_ashl_adsp_and_auto_end_sooner_than_the_fast_machine_alone(tmp_path):
+def test_ashl_adsp_and_auto_end_sooner_than_the_fast_machine_alone(tmp_path, capfd):
     (tmp_path / "two.toml").write_text(CLUSTER)
     (tmp_path / "train.py").write_text(SCRIPT)
     words = ["compare", "two.toml", "--methods", "alone,ashl,adsp,auto", "--out", "out", "train.py"]
     subprocess.run([sys.executable, "-m", "thinwire", *words], cwd=tmp_path, check=True)
     alone, *others = (run.end.time for run in read_record(tmp_path / "out").runs)
     assert [0.75 < seconds / alone < 0.9 for seconds in others] == [True] * 3, (alone, others)
+    assert "slow link" not in capfd.readouterr().out
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+def test_a_bare_name_gets_sparse_traffic_on_a_slow_link(tmp_path, capfd):
+    (tmp_path / "two.toml").write_text(CLUSTER.replace("1 Gbit", "500 kbit"))
+    (tmp_path / "train.py").write_text(SCRIPT.replace("6400", "1280"))
+    words = ["compare", "two.toml", "--methods", "adsp", "--out", "out", "train.py"]
+    subprocess.run([sys.executable, "-m", "thinwire", *words], cwd=tmp_path, check=True)
+    output = capfd.readouterr().out
+    assert "2 ranks on a slow link" in output
+    assert "density=0.1:down=topk" in output
 
 
 @pytest.mark.slow

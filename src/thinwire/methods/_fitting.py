@@ -41,6 +41,15 @@ _LONGEST_ROUND = 20
 _HIGH_RATE = 0.1
 """Above this `Facts.rate`, a transformer is near the highest learning rate that it bears."""
 
+_SLOW_SECONDS = 0.1
+"""A dense exchange that is shorter than this holds a rank up for only a few steps of a fast GPU."""
+
+_SELECTING_SECONDS = 4e-9
+"""For each byte of the model, what a processor needs to select a commit's and a reply's entries."""
+
+_SERVED_DENSITY = 0.1
+"""Of commits and replies on a slow link. With their indices they have a fifth of the bytes."""
+
 ALL_LINKS_FAST = 4
 """Up to this many ranks, SAPS counts every link as fast, and needn't know the rates."""
 
@@ -57,6 +66,7 @@ class Facts:
             optimizer.
         embeddings: whether nearly all trained weights are rows of which a batch uses few.
         on_buckets: whether the script allows only a method on DDP's buckets.
+        slow_link: see `is_slow_link`. A script times its link only for `FOLLOW_LINK`.
     """
 
     ranks: int
@@ -65,6 +75,7 @@ class Facts:
     rate: float = 0.0
     embeddings: bool = False
     on_buckets: bool = False
+    slow_link: bool = False
 
     @property
     def saving(self) -> float:
@@ -75,6 +86,17 @@ class Facts:
     def headroom(self) -> float:
         """How many times longer Adam's local steps may be made without a risk to the training."""
         return _HIGH_RATE * math.sqrt(self.ranks) / self.rate if self.rate else math.inf
+
+
+def is_slow_link(seconds: float, nbytes: int) -> bool:
+    """Whether sparse traffic pays where an exchange of `nbytes` takes so long beyond latency.
+
+    A step's time would be the better measure, but a trainer settles its method before any step.
+
+    >>> is_slow_link(0.8, 10**8), is_slow_link(0.8, 10**9), is_slow_link(0.01, 10**5)
+    (True, False, False)
+    """
+    return seconds > max(_SLOW_SECONDS, _SELECTING_SECONDS * nbytes)
 
 
 def _lr_scale(facts: Facts, outer_gain: float = 1.0) -> Settings:
@@ -126,12 +148,20 @@ def _odsgd(facts: Facts) -> Settings:
 
 def _adsp(facts: Facts) -> Settings:
     """Its own search finds how often to commit, and a long training lets it start lower."""
-    return {"commits": max(2, round(4 / facts.saving))} | _lr_scale(facts)
+    commits = max(2, round(4 / facts.saving))
+    if not facts.slow_link:
+        return {"commits": commits} | _lr_scale(facts)
+    # At the same rate, sparse commits would end up to 1 % higher than dense ones.
+    return {"commits": 2 * commits, "density": _SERVED_DENSITY, "down": "topk"} | _lr_scale(facts)
 
 
 def _ashl(facts: Facts) -> Settings:
-    """Replies are dense, so fine cycles of two steps would send up to half of DDP's bytes."""
-    return {"coarse": min(round(4 * facts.saving), ASHL.coarse), "fine": 3} | _lr_scale(facts)
+    """With dense replies, fine cycles of two steps would send up to half of DDP's bytes."""
+    coarse = min(round(4 * facts.saving), ASHL.coarse)
+    # Under Adam, sparse traffic ends up to 2 % above dense traffic on the same link.
+    if not facts.slow_link or facts.optimizer != "SGD":
+        return {"coarse": coarse, "fine": 3} | _lr_scale(facts)
+    return {"coarse": coarse // 2, "fine": 2, "coarse_density": _SERVED_DENSITY, "down": "topk"}
 
 
 def _diloco(facts: Facts) -> Settings:
@@ -174,6 +204,9 @@ RULES: dict[type[Method], Callable[[Facts], Settings]] = {
 }
 """For two ranks or more. Each gives at least one setting, or its line would be a bare name."""
 
+FOLLOW_LINK = (ADSP, ASHL)
+"""The methods whose rules read `Facts.slow_link`."""
+
 
 def fitted(kind: type[Method], facts: Facts) -> Method:
     """The method with the settings of its rule. A single rank keeps the published ones."""
@@ -201,7 +234,8 @@ def fitted_line(method: Method, facts: Facts) -> str:
     kind = type(method)
     name, settings = name_of(kind), RULES[kind](facts)
     length = f"a schedule of {facts.steps}" if facts.steps else "an unknown length"
-    training = ", ".join(filter(None, [facts.optimizer, f"{facts.ranks} ranks and {length}"]))
+    ranks = f"{facts.ranks} ranks on a slow link" if facts.slow_link else f"{facts.ranks} ranks"
+    training = ", ".join(filter(None, [facts.optimizer, f"{ranks} and {length}"]))
     key = next(iter(settings))
     published = method_words(name, **{key: getattr(kind, key)})
     words = method_words(name, **settings)

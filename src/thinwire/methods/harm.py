@@ -151,6 +151,9 @@ class Cautions:
         """Whether the method exchanges at least as much as by its rule, and overshoots no more."""
         if type(self._method) not in RULES:
             return False
+        # Settings that were written out or resumed come without a timed link.
+        if self._method == fitted(type(self._method), replace(self.facts, slow_link=True)):
+            return True
         own, rule = vars(self._method), vars(fitted(type(self._method), self.facts))
         more = all(own[key] >= rule[key] for key in ("density", "commits") if key in own)
         keys = (key for key in ("every", "coarse", "outer_momentum") if key in own)

@@ -16,12 +16,22 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
+from thinwire.loop.auto._links import time_all_reduce
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._steps import GradientRules
 from thinwire.methods import Method, load_method
-from thinwire.methods._fitting import RULES, Facts, fitted, fitted_line, resumed_line
+from thinwire.methods._fitting import (
+    FOLLOW_LINK,
+    RULES,
+    Facts,
+    fitted,
+    fitted_line,
+    is_slow_link,
+    resumed_line,
+)
 from thinwire.methods.table import method_from_repr
 from thinwire.planner.kinds import kind_of
+from thinwire.wire.base import Comm
 
 
 def is_bare(method: str | Method, settings: Mapping[str, Any]) -> bool:
@@ -66,7 +76,8 @@ class BareName:
         length = self._first.length.told or max(each.length.least() for each in self._loops)
         facts = facts_of(loop.model, [each.optimizer for each in self._loops], loop.comm.size)
         lengths, rates = zip(*loop.control.share([length, facts.rate], "facts"), strict=True)
-        facts = replace(facts, steps=min(lengths), rate=rates[0])
+        slow_link = self._is_slow(loop.comm)
+        facts = replace(facts, steps=min(lengths), rate=rates[0], slow_link=slow_link)
         for each in self._loops:
             each.cautions.facts = facts
         method = fitted(self._kind, facts)
@@ -82,6 +93,16 @@ class BareName:
         if not self._first.is_settled or (method != self._first.method and not method.num_servers):
             self._first.say(resumed_line(method))
             self._settle(method)
+
+    def _is_slow(self, comm: Comm) -> bool:
+        """Time the link if the method's rule needs that. Equal on all ranks, which all call."""
+        # Within one host, a slow probe would only show a busy processor.
+        num_hosts = len(set(comm.hosts or range(comm.size)))
+        if self._kind not in FOLLOW_LINK or num_hosts == 1:
+            return False
+        nbytes = sum(loop.flat.params_P.nbytes for loop in self._loops)
+        latency, seconds = time_all_reduce(comm, nbytes)
+        return is_slow_link(seconds - latency, nbytes)
 
     def _settle(self, method: Method) -> None:
         for loop in self._loops:

@@ -44,7 +44,7 @@ from thinwire.run._tasks.parts import (
     with_parts,
 )
 from thinwire.run._tasks.pool import Failure, run_jobs, threads_of
-from thinwire.run._tasks.recipes import DEFAULT_METHODS, TARGETS, recipes_for
+from thinwire.run._tasks.recipes import DEFAULT_METHODS, TARGETS, on_slow_link, recipes_for
 from thinwire.run._tasks.weights import KeptWeights, weights_file
 from thinwire.run.experiment import Job, resolve_auto, run_virtual
 from thinwire.run.settings import Assigned, MethodSpec, assign
@@ -212,6 +212,9 @@ def _prepare(request: Comparing) -> _Ready:
         raise InputError(f"--parts and {key} both divide the batch: give only one of them")
     tuned = recipes_for(request.task, *(spec.name for spec in specs), parts=parts)
     assigned = assign(specs, request.given, tuned)
+    if (request.task, cluster.name) == (example.UNEVEN_TASK, example.UNEVEN_CLUSTER):
+        pairs = zip(specs, assigned, strict=True)
+        assigned = [on_slow_link(spec, settings, request.given) for spec, settings in pairs]
     limit = _train_limit(specs, assigned)
     make_task = partial(load_task, request.task, request.data, train_limit=limit)
     task = make_task()

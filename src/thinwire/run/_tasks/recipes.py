@@ -9,12 +9,14 @@ figures are in benchmarks/RESULTS.md. `benchmarks/choosing/tune_example.py` does
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 from thinwire._base.parts import Parts
 from thinwire.methods import load_method
-from thinwire.methods._fitting import RULES, Facts
+from thinwire.methods._fitting import FOLLOW_LINK, RULES, Facts, fitted
 from thinwire.run._tasks import example
+from thinwire.run.settings import Assigned, MethodSpec
 
 DEFAULT_METHODS = (
     "alone",
@@ -94,6 +96,22 @@ def recipes_for(task: str, *names: str, parts: Parts | None = None) -> dict[str,
         if task == example.UNEVEN_TASK and name in uneven:
             found[name] = uneven[name] | _as_in_a_script(name)
     return {**found, **_EXAMPLE_TUNED} if task == example.TASK else found
+
+
+def on_slow_link(spec: MethodSpec, assigned: Assigned, given: Mapping[str, Any]) -> Assigned:
+    """Give a bare name what it gets in a script on the slow links of `example.UNEVEN_CLUSTER`.
+
+    A recipe can't hold these settings, because they contradict others that the user may give.
+    """
+    kind = type(assigned.method)
+    if kind not in FOLLOW_LINK or spec.settings:
+        return assigned
+    keys = (f"{group}.{key}" for group in ("method", spec.name) for key in vars(assigned.method))
+    if any(key in given for key in keys):
+        return assigned
+    optimizer = "SGD" if assigned.train.optimizer == "sgd" else ""
+    facts = Facts(ranks=4, optimizer=optimizer, slow_link=True)
+    return replace(assigned, method=fitted(kind, facts))
 
 
 def _as_in_a_script(name: str) -> dict[str, Any]:
