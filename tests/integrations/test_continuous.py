@@ -13,6 +13,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import thinwire as tw
+from thinwire.loop.core._running import running
+from thinwire.methods import _stream
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("on_hosts")]
 on_two_and_three = pytest.mark.parametrize("num_hosts", [2, 3])
@@ -158,6 +160,26 @@ def test_a_rank_with_fewer_batches_holds_up_no_other():
     script = Script(hooked=False).train(80 if tw.rank() else 30, pause=0)
     tw.finish()
     one_model(script.net)
+
+
+def test_no_fragment_leaves_during_a_collective_of_the_script(monkeypatch):
+    monkeypatch.setattr(_stream, "_LONGEST_HOLD", 60.0)
+    script = Script().train(12)
+    stream = running[0].worker.under_way["stream"]
+    dist.all_reduce(torch.ones(1))
+    if tw.rank() == 0:  # it waits in the collective, while the other rank asks for rounds
+        before = stream._taken
+        dist.all_reduce(torch.ones(1))
+    else:
+        time.sleep(0.5)
+        before = stream._taken
+        stream._ask()
+        time.sleep(0.5)
+        assert stream._taken <= before + 1
+        dist.all_reduce(torch.ones(1))
+    script.train(4)
+    tw.finish()
+    assert stream._taken > before + 1
 
 
 def test_a_trainer_and_lightning_end_with_one_model():

@@ -1,4 +1,4 @@
-"""What Lightning's validations and checkpoints send, and that `auto` knows of them."""
+"""What Lightning's validations and checkpoints send."""
 
 from __future__ import annotations
 

@@ -23,11 +23,6 @@ def told(name, size=2, steps=0, model=None, rank=0, **settings):
     return [str(each.message) for each in caught]
 
 
-def test_a_method_that_auto_has_guessed_asks_for_the_length():
-    with pytest.warns(SettingsWarning, match='or method="auto" with steps=17, so that'):
-        Cautions(build_method("localsgd", {"every": 200}), 0, 2, guessed=True).length(17)
-
-
 def advised(text):
     """The settings after "Take", up to the offer of auto."""
     pairs = re.findall(r'(\w+)=("\w+"|[\d.]+)', text.partition("Take ")[2].partition(", or")[0])

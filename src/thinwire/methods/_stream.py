@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import math
+from collections.abc import Iterator, Sequence
 from types import TracebackType
 from typing import NamedTuple
 
@@ -34,6 +35,9 @@ _SHORTEST_PAUSE, _LONGEST_PAUSE = 0.001, 0.1
 
 _COMPILED_FROM = 1 << 14
 """Weights from which the compiled kernels pay for their loading, since rounds are frequent."""
+
+_LONGEST_HOLD = 0.05
+"""Seconds. A longer collective waits for another rank, which may be waiting for an average."""
 
 _serial = itertools.count()
 """Names the streams of a process. After a restart, the last one may still be ending its round."""
@@ -70,6 +74,20 @@ def rounds_of(w: Worker) -> int:
     return stream._round if stream is not None and not stream._has_ended else 0
 
 
+@contextlib.contextmanager
+def giving_way(workers: Sequence[Worker]) -> Iterator[None]:
+    """Within, the script is in a collective of its own, whose messages would queue behind the
+    fragments. So the streams of this rank's workers send no further one."""
+    streams = [w.under_way[_KEY] for w in workers if _KEY in w.under_way]
+    for stream in streams:
+        stream._held_until = stream._w.comm.now() + _LONGEST_HOLD
+    try:
+        yield
+    finally:
+        for stream in streams:
+            stream._held_until = 0.0
+
+
 class Stream:
     """One worker's part in the averaging. It connects at the first step, and ends with the block.
 
@@ -101,6 +119,7 @@ class Stream:
         self._has_ended = False
         self._taken_at_step = 0
         self._ahead = num_fragments
+        self._held_until = 0.0
         # Written by the task.
         self._round = 0
         self._heard = 0.0
@@ -256,6 +275,8 @@ class Stream:
     def _run(self, comm: Comm) -> None:
         while not all(news.has_ended for news in self._meet(comm)):
             for fragment in self._fragments:
+                if self._held_until:
+                    comm.until(lambda: comm.now() >= self._held_until)
                 offer = fragment.take()
                 self._taken += 1
                 fragment.sum(comm, offer)

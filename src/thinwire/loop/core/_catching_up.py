@@ -35,6 +35,7 @@ from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._optimizer import state_tensors
 from thinwire.loop.core._states import State
 from thinwire.loop.core._unequal_lengths import ANSWER, WireJoin
+from thinwire.methods._stream import giving_way
 from thinwire.runtime.control import packed, unpacked
 
 _SPARE_STEPS, _PATIENCE = 16, 15.0
@@ -134,9 +135,11 @@ def spans_all_ranks(arguments: Iterable[Any], size: int) -> bool:
 def _around(name: str, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     # On an accelerator backward has a thread of its own, so not all ranks would be seen there.
     blocks = not (kwargs.get("async_op") or inside_backward())
-    if blocks and spans_all_ranks((*args, *kwargs.values()), _members[0].loop.comm.size):
+    if not (blocks and spans_all_ranks((*args, *kwargs.values()), _members[0].loop.comm.size)):
+        return plain(*args, **kwargs)
+    with giving_way([member.loop.worker for member in _members]):
         catch_up()
-    return plain(*args, **kwargs)
+        return plain(*args, **kwargs)
 
 
 @contextlib.contextmanager
