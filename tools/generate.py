@@ -55,6 +55,7 @@ USE_WHEN = {
     "postlocal": "Local SGD loses accuracy early in training",
     "slowmo": "Local SGD loses accuracy and the learning rate decays",
     "diloco": "you train with AdamW over slow links",
+    "continuous": "the link is slow or the machines differ; `auto` takes it there",
     "streaming": "DiLoCo's exchanges still stall the training",
     "sparseloco": "links are very slow and the training has hundreds of rounds",
     "demo": "latency is low and you can replace the optimizer",

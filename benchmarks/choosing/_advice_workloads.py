@@ -1,4 +1,4 @@
-"""The workloads of advice.py. Each trains in seconds on one core."""
+"""The workloads of advice.py and fitting.py. Each trains in seconds on one core."""
 
 from __future__ import annotations
 
@@ -138,25 +138,6 @@ class Autoencoder(Clothes):
         return 0.0, float(self.loss(model, *self.test_data()))
 
 
-class Denoiser(Autoencoder):
-    """A small convolutional network restores noisy images; the loss is the mean squared error."""
-
-    @cached_property
-    def splits(self) -> list[Split]:
-        generator, clean = generator_for(0, "noise"), (x for x, _ in Clothes().splits)
-        return [(x + 0.7 * torch.randn(x.shape, generator=generator), x) for x in clean]
-
-    def model(self) -> nn.Module:
-        return nn.Sequential(
-            *(nn.Conv2d(1, 16, 4, 2, 1), nn.GroupNorm(4, 16), nn.SiLU()),
-            *(nn.Conv2d(16, 32, 3, 1, 1), nn.GroupNorm(4, 32), nn.SiLU()),
-            *(nn.Conv2d(32, 4, 3, 1, 1), nn.PixelShuffle(2)),
-        )
-
-    def loss(self, model: nn.Module, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
-        return F.mse_loss(model(x), y)
-
-
 class Drawn(AbstractClassification):
     """Samples are drawn from a fixed distribution, so many that a training sees each once."""
 
@@ -212,36 +193,6 @@ class Clicks(Drawn):
 
     def model(self) -> nn.Module:
         return Recommender(self.users, self.items)
-
-
-class VisionTransformer(nn.Module):
-    """Two blocks of width 48 on 16 patches."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        block = nn.TransformerEncoderLayer(48, 4, 96, 0.0, batch_first=True, norm_first=True)
-        self.embed, self.position = nn.Linear(16, 48), nn.Parameter(torch.randn(16, 48) / 50)
-        self.blocks = nn.Sequential(block, copy.deepcopy(block))
-        self.norm, self.classes = nn.LayerNorm(48), nn.Linear(48, 10)
-
-    def forward(self, patches: torch.Tensor) -> torch.Tensor:
-        return self.classes(self.norm(self.blocks(self.embed(patches) + self.position).mean(1)))
-
-
-class Patterns(Drawn):
-    """Which of ten smooth patterns a noisy crop of 16 × 16 pixels shows."""
-
-    name, sizes = "patterns", (4800, 1500)
-
-    def draw(self, count: int, generator: torch.Generator) -> Split:
-        coarse = torch.randn(10, 1, 6, 6, generator=generator)
-        crops = F.unfold(F.interpolate(coarse, 20, mode="bilinear"), 16).mT
-        label, shift = (torch.randint(n, (count,), generator=generator) for n in crops.shape[:2])
-        images = crops[label, shift] + 1.2 * torch.randn(count, 256, generator=generator)
-        return F.unfold(images.view(count, 1, 16, 16), 4, stride=4).mT.contiguous(), label
-
-    def model(self) -> nn.Module:
-        return VisionTransformer()
 
 
 class Residual(nn.Module):
@@ -319,33 +270,6 @@ class RecurrentText(Shakespeare):
         return Recurrent(self.vocabulary)
 
 
-class Mixer(nn.Module):
-    """An MLP-Mixer of two blocks, whose 14 tokens are the rows of an image."""
-
-    def __init__(self) -> None:
-        super().__init__()
-
-        def perceptron(width: int) -> nn.Module:
-            inner = nn.Linear(width, 2 * width), nn.GELU(), nn.Linear(2 * width, width)
-            return nn.Sequential(nn.LayerNorm(width), *inner)
-
-        self.embed, self.classes = nn.Linear(14, 48), nn.Linear(48, 10)
-        self.blocks = nn.ModuleList(perceptron(width) for width in (14, 48, 14, 48))
-
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
-        x = self.embed(x[:, 0])
-        for block in self.blocks:
-            x = x.mT + block(x.mT)
-        return self.classes(x.mean(1))
-
-
-class MixedClothes(Clothes):
-    """An MLP-Mixer on the images of Fashion-MNIST."""
-
-    def model(self) -> nn.Module:
-        return Mixer()
-
-
 class Workload(NamedTuple):
     """DDP takes `steps`. The rate rises to `lr` in the first tenth, and then falls by a cosine."""
 
@@ -362,21 +286,15 @@ WORKLOADS = {
     "gpt": Workload(Shakespeare(), 2, 4, 300, "adamw", 0.006),
     "gpt-on-4": Workload(Shakespeare(), 4, 4, 240, "adamw", 0.01),
     "mlp": Workload(DenseClothes(), 2, 32, 400, "adam", 0.003),
-    "mlp-on-3": Workload(DenseClothes(), 3, 16, 400, "adam", 0.006),
     "rec": Workload(Clicks(), 2, 256, 400, "adamw", 0.02, 0.05),
-    "vit": Workload(Patterns(), 2, 16, 150, "adamw", 0.002, 0.05),
     "cnn": Workload(Clothes(), 2, 16, 300, "sgd", 0.04, 5e-4),
-    "cnn-on-4": Workload(Clothes(), 4, 16, 240, "sgd", 0.06, 5e-4),
     "lora": Workload(FineTune(), 2, 4, 160, "adamw", 0.005),
-    "full": Workload(FullFineTune(), 2, 4, 160, "adamw", 0.0003),
+    "full-on-4": Workload(FullFineTune(), 4, 4, 160, "adamw", 0.0003),
     "lstm": Workload(RowClothes(), 2, 16, 400, "adamw", 0.01),
     "cloze": Workload(Cloze(), 2, 32, 300, "adamw", 0.005, 0.01),
-    "coder": Workload(Autoencoder(), 2, 32, 400, "adamw", 0.004, 0.01),
+    "cloze-on-4": Workload(Cloze(), 4, 32, 300, "adamw", 0.005, 0.01),
+    "cloze-by-sgd": Workload(Cloze(), 4, 32, 300, "sgd", 0.1, 5e-4),
     "coder-4x": Workload(Autoencoder(), 2, 32, 400, "adamw", 0.016, 0.01),
-    "denoise": Workload(Denoiser(), 2, 8, 300, "adamw", 0.003, 0.01),
     "gated": Workload(GatedCloze(), 2, 64, 400, "adamw", 0.003, 0.01),
     "gru": Workload(RecurrentText(context=16), 2, 8, 300, "adamw", 0.004, 0.01),
-    "mixer": Workload(MixedClothes(), 2, 16, 400, "adamw", 0.003, 0.05),
 }
-"""The planner's table lacks lstm, coder-4x, denoise and gated, which have shaped its rule. gru and
-mixer have not."""

@@ -21,7 +21,8 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from choosing._advice_runs import Machines, Runs
+from choosing._advice_runs import job_for
+from choosing._advice_workloads import WORKLOADS
 from common._stored_rows import Row, StoredRows
 from thinwire.report.record import Eval, Line
 from thinwire.run.experiment import run_virtual
@@ -33,10 +34,10 @@ SEED = 20
 def train(workload: str, ranks: int, steps: int, method: str) -> Row:
     """The held-out loss before and after a training, and the bytes that were sent."""
     name, _, rate = workload.partition("@")
-    runs = Runs(name, RESULTS / "advice.jsonl")
-    runs.work = runs.work._replace(machines=ranks, lr=float(rate or runs.work.lr))
+    work = WORKLOADS[name]
+    work = work._replace(machines=ranks, steps=steps, lr=float(rate or work.lr))
     lines: list[Line] = []
-    end = run_virtual(runs.job(method, Machines(1), steps, SEED), runs.work.task, lines.append)
+    end = run_virtual(job_for(work, method, 1, SEED), work.task, lines.append)
     losses = [round(line.loss, 5) for line in lines if isinstance(line, Eval)]
     return {"first": losses[0], "loss": losses[-1], "bytes": sum(end.sent) + end.server_sent}
 

@@ -478,7 +478,7 @@ def main() -> int:
     if options.quick:
         passed = [try_auto(options, name) for name in options.scripts]
         return int(not all(passed))
-    print("| script | link | DDP's loss | auto's loss | above DDP | verdict | chose | announced |")
+    print("| script | link | DDP's loss | auto's loss | above DDP | verdict | chose | warns |")
     print("|---" * 8 + "|")
     for name in options.scripts:
         ddp = results_of(options, name, "ddp", FAST)
@@ -490,7 +490,7 @@ def main() -> int:
         cells = [name, link, losses_cell(ddp), losses_cell(auto)]
         cells += verdict_cells(ddp, auto) if len(auto) == options.seeds else missing
         cells.append(messages_cell(auto, r"auto (?:chose|changes to) --method (\S*\w)"))
-        cells.append(messages_cell(auto, r"(?:(?<=final loss ).*?%(?= above)|exact|at DDP's loss)"))
+        cells.append(messages_cell(auto, r"may end more than \d+ %"))
         print("|", " | ".join(cells), "|", flush=True)
     return int(not complete)
 

@@ -325,7 +325,7 @@ class _Training:
             "values": {k: v for k, v in values.items() if not has_state(v)},
         }
         begun = save_checkpoint(store, [loop.runner for loop in running], steps, extras)
-        own = [x for x in running if not holds_shared_model(x) and x.runner.global_params is None]
+        own = [x for x in running if not holds_shared_model(x) and len(x.worker.models) != 1]
         if begun and own:
             self._say(
                 f"the checkpoint of step {steps} resumes every rank, but its model.pt is one "

@@ -68,8 +68,8 @@ def save_checkpoint(
         else:
             entry["params"] = {name: x for name, x in weights.items() if name in params}
             entry["optimizers"] = snapshot.optimizers
-            if runner.global_params is not None:
-                named = _named(runner, runner.global_params)
+            if (global_params := runner.global_params) is not None:
+                named = _named(runner, global_params)
                 weights = {name: named.get(name, x) for name, x in weights.items()}
         entries.append(entry)
         model |= {_prefix(index, len(runners)) + name: x for name, x in weights.items()}

@@ -165,14 +165,22 @@ class Runner:
     def global_params(self) -> torch.Tensor | None:
         """The flat model of the last round, where the method keeps one beside the local model."""
         models = self.worker.models
-        return getattr(self.worker.state, models[0]) if len(models) == 1 and self.steps else None
+        return self._steady_state()[models[0]] if len(models) == 1 and self.steps else None
+
+    def _steady_state(self) -> dict[str, torch.Tensor]:
+        """The method's tensors, with copies of the models that its task may be writing."""
+        worker = self.worker
+        state = dict(vars(worker.state))
+        if worker.under_way and not self.method.traits.synchronous:
+            state |= {name: state[name].to("cpu", copy=True) for name in worker.models}
+        return state
 
     def method_state(self) -> MethodState:
-        """The method's state between two steps; its tensors are not copied."""
+        """The method's state between two steps; tensors that rest until then are not copied."""
         worker = self.worker
         return MethodState(
             steps=self.steps,
-            state=dict(vars(worker.state)),
+            state=self._steady_state(),
             ranks=dict(worker.over_ranks),
             rng=worker.rng.get_state(),
             shared_rng=worker.shared_rng.get_state(),

@@ -189,8 +189,8 @@ class Chooser:
         seconds = self._timer.median(5) * (self._batch_factor or 1.0) / self._timed_factor
         with self._first.aside():
             if advice := self._advise(seconds):
-                self.pending = False
                 self._follow(advice)
+                self.pending = False
                 self._announce(advice)
                 self._begin_reviews(self._first.steps)
 
@@ -274,7 +274,8 @@ class Chooser:
         if advice.best.method == "ssgd":
             method = method if method.exact else SSGD()
         else:
-            if isinstance(self._asked, Auto):
+            # The first steps may show the training's length. From then on its settings stay.
+            if isinstance(self._asked, Auto) and (self.pending or method.exact):
                 method = _fitted(situation)
             assert isinstance(method, Continuous)
             method = replace(method, pace="speed" if situation.by_speed else self._asked.pace)

@@ -129,8 +129,6 @@ class SharedModel:
         by_id: dict[int, torch.Tensor] = {}
         for loop in () if edited or form == "none" else self._loops:
             if (theta_P := loop.runner.global_params) is not None:
-                if not loop.method.traits.synchronous:  # a task keeps changing it, maybe on a GPU
-                    theta_P = theta_P.to("cpu", copy=True)
                 for param, layer in zip(loop.flat.params, loop.flat.layers, strict=True):
                     by_id[id(param)] = theta_P[layer.start : layer.stop].view(param.shape)
         bases = {name: by_id[id(p)] for name, p in params.items() if id(p) in by_id}
