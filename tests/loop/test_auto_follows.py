@@ -108,14 +108,15 @@ def test_a_slow_link_costs_little_time_also_with_evaluations(found):
     assert found["steady"]["time"] < 192 + 60
 
 
-def test_a_link_that_falls_costs_no_time_and_is_warned_of_once(found):
-    chosen, warning = found["the link falls"]["said"]
-    assert "above DDP's" not in chosen
-    assert "only one average in" in warning
+def test_a_link_that_falls_to_a_quarter_costs_no_time(found):
+    assert len(found["the link falls"]["said"]) == 1
     assert found["the link falls"]["time"] < 192 + 40
 
 
-def test_the_ranks_wait_for_a_link_that_falls_far(found):
+def test_a_link_that_falls_far_makes_the_ranks_wait_and_is_warned_of_once(found):
+    chosen, warning = found["the link falls far"]["said"]
+    assert "above DDP's" not in chosen
+    assert "only one average in" in warning
     # A round takes 10 s then, and 32 steps only 6.4 s.
     assert found["the link falls far"]["time"] > 1.3 * 400 * 0.2
 

@@ -110,8 +110,11 @@ def test_other_methods_train_an_added_group_and_end_with_one_model(found):
     frozen = weights(begin("")[0][0])
     for method in (*LOSSY, *AUTO, "by speed"):
         assert found[0][method] == found[1][method]
-        if method not in ("gtopk", "lags", "streaming"):  # these drop or round small entries
-            assert all(a != b for a, b in zip(found[0][method], frozen, strict=False)), method
+        moved = [a != b for a, b in zip(found[0][method], frozen, strict=False)]
+        if method in ("auto, slow link", "auto, uneven"):  # 4 bits round the smallest changes away
+            assert sum(moved) > len(moved) / 2, method
+        elif method not in ("gtopk", "lags", "streaming"):  # these drop or round small entries
+            assert all(moved), method
 
 
 @pytest.mark.parametrize("inside_ddp", [False, True])

@@ -28,7 +28,7 @@ from thinwire.methods._stream import rounds_of
 from thinwire.methods.auto import chooses_pace
 from thinwire.methods.table import method_from_repr, settings_of
 from thinwire.planner.kinds import Kind, kind_of
-from thinwire.planner.rule import LONGEST_ROUND, TOLERANCE, Advice, Situation, advise
+from thinwire.planner.rule import LONGEST_ROUND, MIN_STEPS, TOLERANCE, Advice, Situation, advise
 
 TIMED_STEPS = 7
 
@@ -280,7 +280,9 @@ class Chooser:
             assert isinstance(method, Continuous)
             method = replace(method, pace="speed" if situation.by_speed else self._asked.pace)
             self._are_apart = True
-            self._longest_round = max(situation.longest_round, _SLOWER * advice.best.every)
+            self._longest_round = max(situation.longest_round, _SLOWER * MIN_STEPS)
+            if advice.warning and isinstance(self._asked, Auto):  # which the choice tells
+                self._longest_round = _SLOWER * advice.best.every
         self.speeds = [1 / seconds for seconds in situation.step_times]
         if method != self._first.method:
             self._switch(method)

@@ -20,9 +20,10 @@ _FEWEST = 64
 _WINDOWS = 4
 """So many windows are compared, each with the next."""
 
-_PERSISTENT = 0.3
-"""The mean cosine between those pairs, above which the data differ. See the tests for both
-sides."""
+_PERSISTENT = 0.4
+"""The mean cosine between those pairs, above which the data differ. In four small trainings it
+stayed below 0.25 with like data, also with unequal batches, and was 0.7 or more with other classes
+on each rank."""
 
 
 class GradientSigns:
