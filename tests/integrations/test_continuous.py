@@ -133,12 +133,14 @@ def test_weights_that_are_loaded_after_the_last_step_stay(hooked, only_rank_0):
 
 
 @pytest.mark.parametrize("num_hosts", [3])
-def test_weights_that_are_loaded_between_steps_survive_the_four_bits(num_hosts):
+def test_weights_that_are_loaded_between_steps_stay_though_one_rank_is_ahead(num_hosts):
     best = copy.deepcopy(Tied().state_dict())
     script = Script().train(20)
     moved = torch.dist(script.net.rows.weight, best["rows.weight"])
     script.optimizer.param_groups[0]["lr"] = 0.0
-    script.train(30, pause=0.01)
+    script.train(15, pause=0.01)
+    dist.barrier()
+    script.train(10, pause=0.05 if tw.rank() else 0.0)
     script.net.load_state_dict(best)
     script.train(40, pause=0.01)
     tw.finish()

@@ -322,6 +322,7 @@ def test_auto_goes_by_speed(tmp_path, monkeypatch):
     trainer = trainer_for("auto", tmp_path, max_steps=2 * STEPS)
     clock = itertools.count(step=1 + 3 * tw.rank())
     monkeypatch.setattr(StepTimer, "_busy", lambda _: next(clock))
+    trainer.model.register_forward_hook(lambda *_: time.sleep(0.1 * tw.rank()))
     trainer.train()
     fast, slow = all_gathered(trainer.model.seen)
     assert sorted(fast + slow) == sorted(2 * X[:, 0].tolist())

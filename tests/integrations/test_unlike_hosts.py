@@ -54,7 +54,7 @@ def test_a_slow_rank_logs_no_loss_of_zero_before_it_is_dealt_a_batch(monkeypatch
     trainer = trainer_for("auto", max_steps=2000, logging_steps=1, learning_rate=1e-5)
     trainer.add_callback(stop_after(10))
     trainer.train()
-    assert trainer.callback_handler.callbacks[-1].hook.method.paced
+    assert trainer.callback_handler.callbacks[-1].hook.method.follows_speed
     assert min(line.get("loss", 3) for line in trainer.state.log_history) > 2.5
 
 

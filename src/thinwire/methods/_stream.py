@@ -4,6 +4,10 @@ A round begins when any worker asks for it. The tasks then tell each other their
 fragment with whatever their workers have offered. So a round needs no other rank's script, and a
 rank that waits for one can't deadlock with the script's collectives. Nothing is sent while no
 worker takes steps.
+
+A script may load other weights, which the ranks then do at the same step but at different times. An
+average in between would pull the first rank back for good. So a rank that finds such a jump stays
+out of the averages until all ranks have passed that step.
 """
 
 from __future__ import annotations
@@ -21,7 +25,9 @@ from thinwire import collectives
 from thinwire._base.flat import digest
 from thinwire.compress.few_bits import prepare_few_bits
 from thinwire.errors import DeadlineError, ThinwireError
+from thinwire.methods._edits import EditWatch
 from thinwire.methods._fragments import Fragment, has_room, parts_of
+from thinwire.methods.meetings import HasPlace
 from thinwire.methods.outer import outside
 from thinwire.wire.base import ANY, Arrival, Comm, Task
 from thinwire.wire.packet import Packet
@@ -50,12 +56,14 @@ class _News(NamedTuple):
         round: its number, from 1.
         is_request: whether it only asks for the round.
         work: the worker's steps, each weighted by its share of a step's samples.
+        step: the global step that a script's worker has completed.
         has_ended: whether the worker offers nothing any more.
     """
 
     round: float
     is_request: float
     work: float = 0.0
+    step: float = 0.0
     has_ended: float = False
 
 
@@ -110,6 +118,7 @@ class Stream:
         self._task: Task | None = None
         self._line: Comm | None = None
         self._name = ""
+        self._edits = EditWatch()
         self._places = dict.fromkeys(self._others, 0.0)
         # Written by the worker.
         self._steps = 0
@@ -120,10 +129,13 @@ class Stream:
         self._taken_at_step = 0
         self._ahead = num_fragments
         self._held_until = 0.0
+        self._step = 0.0
+        self._jumped_at = 0.0
         # Written by the task.
         self._round = 0
         self._heard = 0.0
         self._round_began = 0
+        self._step_of_all = 0.0
         self._is_idle = True
         self._taken = 0
         self._speed_of_all = float(w.size)
@@ -145,12 +157,35 @@ class Stream:
         """An estimate of all workers' samples so far, in steps of the plan."""
         return self._work * self._speed_of_all
 
-    def after_step(self, share: float) -> None:
-        """Merge what has arrived, and offer the step's update. Only the first call blocks.
+    def begin_step(self) -> None:
+        """A step's forward pass begins."""
+        if isinstance(self._w.replica, HasPlace):  # only a script can edit the weights
+            self._edits.begin_step(self._w.params)
+
+    def end_step(self, share: float, max_steps: int) -> None:
+        """Merge what has arrived, and offer the step's update. It blocks in the first step, and
+        for as long as a fragment has had no average for `max_steps`.
 
         Args:
             share: this worker's part of a step's samples.
+            max_steps: see `Continuous`.
         """
+        w = self._w
+        if isinstance(w.replica, HasPlace):
+            if self._edits.has_jumped(w.comm):
+                self._jumped_at = w.replica.place.step
+            self._step = w.replica.place.step
+        self._hand_over(share)
+        # After a jump, the slowest rank may need `max_steps` to get there.
+        if not self._stays_out or self._oldest() >= 2 * max_steps:
+            self._wait_until_within(max_steps)
+        self._edits.end_step(w.params)
+
+    @property
+    def _stays_out(self) -> bool:
+        return self._step_of_all < self._jumped_at
+
+    def _hand_over(self, share: float) -> None:
         self._steps += 1
         self._work += share
         self._share = share
@@ -166,14 +201,16 @@ class Stream:
             self._ahead = max(taken + 1, self._ahead - 1)
         since_round = self._steps - self._round_began
         # Another worker may ask for the round up to a step sooner than this one.
-        if since_round + 1 >= self._min_steps or not self._is_idle:
+        is_due = since_round + 1 >= self._min_steps or not self._is_idle
+        if is_due and not self._stays_out:
             self._offer(self._ahead)
         if since_round >= self._min_steps:
             self._ask()
 
-    def wait_until_within(self, max_steps: int) -> None:
+    def _wait_until_within(self, max_steps: int) -> None:
         """Wait until fewer than so many steps of each fragment are without an average. Blocks."""
         comm, task = self._w.comm, self._task
+        self._jumped_at = 0.0
         began = None
         while task is not None and self._oldest() >= max_steps:
             began = comm.now() if began is None else began
@@ -203,7 +240,7 @@ class Stream:
     def flush(self) -> None:
         """Average the last updates, and give all workers the common model. Blocks."""
         task = self._task or self._connect()
-        self.wait_until_within(1)
+        self._wait_until_within(1)
         self._has_ended = True
         self._ask()
         task.wait()
@@ -219,7 +256,8 @@ class Stream:
         for fragment in self._fragments:
             if fragment.has_news:
                 with w.phase("merge"):
-                    fragment.merge(w.params, list(outside(fragment.part, w.frozen)))
+                    spans = [] if self._stays_out else list(outside(fragment.part, w.frozen))
+                    fragment.merge(w.params, spans)
 
     def _offer(self, count: int) -> None:
         w, first = self._w, self._taken
@@ -293,7 +331,7 @@ class Stream:
                 self._is_idle = False
                 # Before the news are read, so that a worker which ends later asks for a round.
                 self._round = number
-                news[comm.rank] = _News(number, False, self._work, self._has_ended)
+                news[comm.rank] = _News(number, False, self._work, self._step, self._has_ended)
                 self._post(comm, news[comm.rank])
                 continue
             is_awaited = comm.rank in news or comm.simulated
@@ -302,6 +340,7 @@ class Stream:
             self._heard = max(self._heard, message.round)
             if not message.is_request:
                 news[arrival.src] = message
+        self._step_of_all = min(each.step for each in news.values())
         if own_work := news[comm.rank].work:
             self._speed_of_all = sum(each.work for each in news.values()) / own_work
         return list(news.values())

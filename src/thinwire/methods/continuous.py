@@ -121,9 +121,9 @@ class Continuous(Method):
     def _train_beside_stream(self, w: Worker) -> None:
         with Stream(w, self.fragments, self.min_steps) as stream:
             for batch in self._batches(w, stream):
+                stream.begin_step()
                 w.apply(w.gradient(batch), self.lr_scale)
-                stream.after_step(batch.weight)
-                stream.wait_until_within(self.max_steps)
+                stream.end_step(batch.weight, self.max_steps)
             stream.flush()
 
     def _batches(self, w: Worker, stream: Stream) -> Iterator[Batch]:
