@@ -198,7 +198,7 @@ class Stream:
         # Coding is wasted on a fragment that the next step will change before the task takes it.
         taken, self._taken_at_step = self._taken - self._taken_at_step, self._taken
         if taken or not self._is_idle:
-            self._ahead = max(taken + 1, self._ahead - 1)
+            self._ahead = max(taken + taken // 4 + 1, self._ahead - 1)
         since_round = self._steps - self._round_began
         # Another worker may ask for the round up to a step sooner than this one.
         is_due = since_round + 1 >= self._min_steps or not self._is_idle
@@ -253,11 +253,12 @@ class Stream:
 
     def _merge(self) -> None:
         w = self._w
-        for fragment in self._fragments:
-            if fragment.has_news:
-                with w.phase("merge"):
-                    spans = [] if self._stays_out else list(outside(fragment.part, w.frozen))
-                    fragment.merge(w.params, spans)
+        arrived = [fragment for fragment in self._fragments if fragment.has_news]
+        frozen = w.frozen if arrived else []
+        with w.phase("merge"):
+            for fragment in arrived:
+                spans = [] if self._stays_out else list(outside(fragment.part, frozen))
+                fragment.merge(w.params, spans)
 
     def _offer(self, count: int) -> None:
         w, first = self._w, self._taken

@@ -102,6 +102,12 @@ class Situation:
     batch_factors: tuple[float, ...] = ()
 
     @property
+    def transfer_time(self) -> float:
+        """The time that the bytes of a round of `continuous` take between the hosts."""
+        between_hosts = max(self.exchange - self.latency - self.inside, 0.0)
+        return between_hosts * self.detour * VALUE_BYTES / self.value_bytes
+
+    @property
     def longest_round(self) -> float:
         """The most steps between two averages with which the loss should end near DDP's."""
         # Adapters and embeddings bear high rates, and SGD's rate doesn't tell how far it moves.
@@ -236,9 +242,7 @@ def _continuous(situation: Situation) -> Option:
     # sends, and two hosts simply swap it.
     one_way = situation.latency / (2 * math.floor(math.log2(situation.num_hosts)))
     latency = situation.num_fragments * one_way * (1 if situation.num_hosts == 2 else 2)
-    between_hosts = max(situation.exchange - situation.latency - situation.inside, 0.0)
-    transfer = between_hosts * situation.detour * VALUE_BYTES / situation.value_bytes
-    round_time = latency + transfer + situation.inside
+    round_time = latency + situation.transfer_time + situation.inside
 
     every = min(max(round_time / compute, MIN_STEPS), situation.max_round_steps)
     return Option(

@@ -44,6 +44,12 @@ _WATCHED_STEPS = 64
 _SLOWER = 2
 """Rounds must be so many times as long as the last that were announced, for a further line."""
 
+_FRAGMENT_SECONDS = 0.02
+"""The time on the wire at which a fragment aims. A script's collective may wait for a whole one."""
+
+_MOST_FRAGMENTS = 256
+"""Each step looks at all of them."""
+
 _STORED = ("auto", "ssgd", "continuous", "localsgd", "diloco", "streaming", "sparseloco")
 """The methods that a checkpoint of `auto` may hold, also one of an earlier release."""
 
@@ -383,14 +389,18 @@ class Chooser:
 
 
 def _fitted(situation: Situation) -> Method:
-    """`continuous` with the settings of its bare name."""
+    """`continuous` with the settings of its bare name, and fragments that suit the link."""
     facts = Facts(
         ranks=len(situation.step_times),
         steps=situation.steps or 0,
         rate=situation.rate,
         embeddings=situation.embeddings,
     )
-    return fitted(Continuous, facts)
+    method = fitted(Continuous, facts)
+    # Each fragment also costs the link's latency, which should stay an eighth of its time.
+    seconds = max(_FRAGMENT_SECONDS, 8 * situation.latency)
+    fragments = min(int(situation.transfer_time / seconds), _MOST_FRAGMENTS)
+    return replace(method, fragments=fragments) if fragments > situation.num_fragments else method
 
 
 def _gain_by_speed(step_times: Sequence[float]) -> float:

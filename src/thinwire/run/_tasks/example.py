@@ -21,7 +21,7 @@ UNEVEN_CLUSTER = "uneven-hosts"
 UNEVEN_TUNED = {
     "alone": {"lr": 0.14, "epochs": 0.236},
     "ddp": {"lr": 0.57, "epochs": 0.25},
-    "auto": {"lr": 0.57, "epochs": 0.262},
+    "auto": {"lr": 0.57, "epochs": 0.269},
     "ashl": {"lr": 0.28, "epochs": 0.296},
     "adsp": {"lr": 0.4, "epochs": 0.289},
     "diloco": {"lr": 0.57, "epochs": 0.271},
@@ -33,7 +33,7 @@ UNEVEN_TUNED = {
 """Its methods, with the rates and lengths at which all end at about the same loss."""
 
 UNEVEN_TUNED_WITH_PARTS = {
-    "auto": {"lr": 0.57, "epochs": 0.252},
+    "auto": {"lr": 0.4, "epochs": 0.268},
     "diloco": {"lr": 0.57, "epochs": 0.278},
     "lags": {"lr": 0.57, "epochs": 0.282},
     "gtopk": {"lr": 0.4, "epochs": 0.254},
