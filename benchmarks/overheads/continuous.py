@@ -19,6 +19,7 @@ import resource
 import socket
 import sys
 import time
+import warnings
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
@@ -53,6 +54,7 @@ class Used(NamedTuple):
 
 def train(rank: int, method: dict[str, object], millions: int, device: str) -> Used:
     os.environ["RANK"] = os.environ["LOCAL_RANK"] = str(rank)
+    warnings.simplefilter("ignore")  # the baseline's ranks train apart
     torch.manual_seed(0)
     model = nn.ParameterList(torch.randn(10**6, device=device) for _ in range(millions))
     optimizer = torch.optim.SGD(model.parameters(), 0.01)

@@ -20,8 +20,8 @@ import torch
 from thinwire._base.devices import spare_memory
 from thinwire._base.flat import pieces
 from thinwire.compress.cost import dequantise_work, quantise_work
-from thinwire.compress.few_bits import BLOCK, from_e3m0, to_e3m0
-from thinwire.methods.background import Codes, sum_of_codes
+from thinwire.compress.few_bits import BLOCK, to_e3m0
+from thinwire.methods.background import Codes, decode_piece, sum_of_codes
 from thinwire.wire.base import Comm
 from thinwire.wire.staging import HostCopy, copied_to, on_accelerator
 
@@ -156,26 +156,29 @@ class Fragment:
     def sum(self, comm: Comm, offer: Offer | None) -> None:
         """Sum the workers' offers. All tasks call. Blocks."""
         count = len(self._theta)
-        own = None if offer is None else self._codes_of(comm, offer)
-        if offer is None or own is None:
+        own = spare = None
+        if offer is None:
             sent = _zeros(count, self._theta.is_meta)
         else:
+            own, spare = self._codes_of(comm, offer)
             sent = Codes(own.codes, own.scales * offer.share)
         terms = sum_of_codes(comm, sent, count, self._errors)
         comm.spend(dequantise_work((len(terms) + (own is not None)) * count))
         with self._lock:
             self._sums.append(_Sum(terms, own))
             if not self._is_on_device or len(self._sums) > _BACKLOG:
-                self._absorb()
+                self._absorb(spare)
             self._arrived = self._arrived if offer is None else offer.step
             self._is_travelling = False
 
-    def _codes_of(self, comm: Comm, offer: Offer) -> Codes:
+    def _codes_of(self, comm: Comm, offer: Offer) -> tuple[Codes, torch.Tensor | None]:
+        """The offer's codes, and memory of the fragment's size that is free from now on."""
         values = offer.values.wait(comm)
         comm.spend(quantise_work(len(self._theta)))
         if self._is_on_device:
-            return Codes(*values)
-        return Codes(*to_e3m0(values[0].to(self._theta.dtype).sub_(self._theta)))
+            return Codes(*values), None
+        change = values[0].to(self._theta.dtype).sub_(self._theta)
+        return Codes(*to_e3m0(change)), change
 
     # Either.
 
@@ -184,23 +187,30 @@ class Fragment:
         with self._lock:
             self._absorb()
 
-    def _absorb(self) -> None:
+    def _absorb(self, spare: torch.Tensor | None = None) -> None:
         """One sum after the other, so that θ has the same bits on all workers."""
         sums, self._sums = self._sums, []
+        if sums and self._correction is None:
+            self._correction = torch.zeros_like(self._theta) if spare is None else spare.zero_()
+        # Pieces stay in a processor's cache, but would cost a GPU more kernels.
+        whole = [slice(0, len(self._theta))]
         for terms, own in sums:
-            change = self._decode(terms[0])
-            for term in terms[1:]:
-                change.add_(self._decode(term))
-            self._theta.add_(change)
-            if own is not None:
-                change.sub_(self._decode(own))
-            self._correction = change if self._correction is None else self._correction.add_(change)
+            assert self._correction is not None
+            first, *others = map(self._beside_theta, terms)
+            own = own and self._beside_theta(own)
+            for piece in whole if self._is_on_device else pieces(self._theta):
+                change = decode_piece(first, piece)
+                for term in others:
+                    change.add_(decode_piece(term, piece))
+                self._theta[piece].add_(change)
+                if own is not None:
+                    change.sub_(decode_piece(own, piece))
+                self._correction[piece].add_(change)
 
-    def _decode(self, coded: Codes) -> torch.Tensor:
-        device = self._theta.device
-        if self._is_on_device:
-            coded = Codes(copied_to(coded.codes, device), copied_to(coded.scales, device))
-        return from_e3m0(*coded, len(self._theta))
+    def _beside_theta(self, coded: Codes) -> Codes:
+        if not self._is_on_device:
+            return coded
+        return Codes(*(copied_to(buffer, self._theta.device) for buffer in coded))
 
 
 def _zeros(count: int, is_meta: bool) -> Codes:

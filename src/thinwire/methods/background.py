@@ -235,7 +235,9 @@ def _sum_reader(
 ) -> Reader:
     """Of the sum of two swapped vectors, or else of one that is coded in equal parts."""
     if swapped:
-        return lambda piece: _decode(sums[0], piece).add_(_decode(sums[1], piece)).to(like)
+        return lambda piece: (
+            decode_piece(sums[0], piece).add_(decode_piece(sums[1], piece)).to(like)
+        )
     return _reader(sums, [len(part) for part in like.tensor_split(len(sums))], like)
 
 
@@ -248,14 +250,15 @@ def _reader(
         found, start, stop = [], piece.start, piece.stop
         for each, count in zip(coded, counts, strict=True):
             if stop >= 0 and start <= count:
-                found.append(_decode(each, slice(max(start, 0), min(stop, count))))
+                found.append(decode_piece(each, slice(max(start, 0), min(stop, count))))
             start, stop = start - count, stop - count
         return (found[0] if len(found) == 1 else torch.cat(found)).to(like)
 
     return read
 
 
-def _decode(coded: Sequence[torch.Tensor], piece: slice) -> torch.Tensor:
+def decode_piece(coded: Sequence[torch.Tensor], piece: slice) -> torch.Tensor:
+    """A piece of the vector that has these codes and scales."""
     (codes, scales), start, stop = coded, piece.start - piece.start % BLOCK, piece.stop
     codes, scales = codes[start // 2 : -(-stop // 2)], scales[start // BLOCK : -(-stop // BLOCK)]
     return from_e3m0(codes, scales, stop - start)[piece.start - start :]
@@ -316,9 +319,9 @@ def _sum_of_parts(
         assert packet is not None
         came.append(packet.buffers)
     for piece in mine:
-        total = _decode(coded[comm.rank], piece)
+        total = decode_piece(coded[comm.rank], piece)
         for theirs in came:
-            total.add_(_decode(theirs, piece))
+            total.add_(decode_piece(theirs, piece))
         sums.append(to_e3m0(total))
     comm.spend(dequantise_work(count * comm.size))
     comm.spend(quantise_work(count))

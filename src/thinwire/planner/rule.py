@@ -45,8 +45,9 @@ VALUE_BYTES = 0.516
 CODING_PASSES = 100
 """Encoding, decoding and merging take as long as so many passes over the parameters."""
 
-STATE_BYTES = 6
-"""In main memory, for each parameter: the common model in float32, and a fragment's buffers."""
+STATE_BYTES = 12
+"""In main memory, for each parameter: the common model in float32, and the fragments on their way.
+See benchmarks/overheads/continuous.py."""
 
 # Beyond any of these limits, `continuous` may end more than `TOLERANCE` above DDP's loss.
 MOST_RANKS = 4
