@@ -56,7 +56,8 @@ def _speed_ups(real: dict[Cell, Arrival]) -> str:
     """A sentence on the soonest method for equal hosts, and one for uneven hosts."""
     sentences = []
     for column in ("equal", "uneven"):
-        times = {cell.method: real[cell].seconds for cell in real if cell[:2] == ("SGD", column)}
+        cells = {method: _shown_at(("SGD", column), method) for method in README_ROWS}
+        times = {method: real[cell].seconds for method, cell in cells.items() if cell in real}
         if times.keys() >= set(METHODS):
             best = min(times, key=times.__getitem__)
             sentences.append(
