@@ -129,13 +129,13 @@ class Stream:
         self._taken_at_step = 0
         self._ahead = num_fragments
         self._held_until = 0.0
-        self._step = 0.0
+        self._global_step = 0.0
         self._jumped_at = 0.0
         # Written by the task.
         self._round = 0
         self._heard = 0.0
         self._round_began = 0
-        self._step_of_all = 0.0
+        self._slowest_step = 0.0
         self._is_idle = True
         self._taken = 0
         self._speed_of_all = float(w.size)
@@ -174,7 +174,7 @@ class Stream:
         if isinstance(w.replica, HasPlace):
             if self._edits.has_jumped(w.comm):
                 self._jumped_at = w.replica.place.step
-            self._step = w.replica.place.step
+            self._global_step = w.replica.place.step
         self._hand_over(share)
         # After a jump, the slowest rank may need `max_steps` to get there.
         if not self._stays_out or self._oldest() >= 2 * max_steps:
@@ -183,7 +183,7 @@ class Stream:
 
     @property
     def _stays_out(self) -> bool:
-        return self._step_of_all < self._jumped_at
+        return self._slowest_step < self._jumped_at
 
     def _hand_over(self, share: float) -> None:
         self._steps += 1
@@ -332,7 +332,9 @@ class Stream:
                 self._is_idle = False
                 # Before the news are read, so that a worker which ends later asks for a round.
                 self._round = number
-                news[comm.rank] = _News(number, False, self._work, self._step, self._has_ended)
+                news[comm.rank] = _News(
+                    number, False, self._work, self._global_step, self._has_ended
+                )
                 self._post(comm, news[comm.rank])
                 continue
             is_awaited = comm.rank in news or comm.simulated
@@ -341,7 +343,7 @@ class Stream:
             self._heard = max(self._heard, message.round)
             if not message.is_request:
                 news[arrival.src] = message
-        self._step_of_all = min(each.step for each in news.values())
+        self._slowest_step = min(each.step for each in news.values())
         if own_work := news[comm.rank].work:
             self._speed_of_all = sum(each.work for each in news.values()) / own_work
         return list(news.values())

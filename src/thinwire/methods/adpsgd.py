@@ -5,6 +5,7 @@ Shape suffixes: P all parameters.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
@@ -14,9 +15,9 @@ from thinwire.errors import check_choices
 from thinwire.gossip import steps
 from thinwire.gossip.hub import average_all
 from thinwire.methods.base import Method, Paper, Traits, Tuned
-from thinwire.methods.rounds import batches_by_speed
 from thinwire.wire.base import ANY
-from thinwire.worker import Received, Worker
+from thinwire.worker import Batch, Received, Worker
+from thinwire.worker.batches import split_batch
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -78,9 +79,7 @@ class ADPSGD(Method):
     def worker(self, w: Worker) -> None:
         """See `Method`."""
         side = _Passive(w) if w.rank % 2 else _Active(w)
-        for batch in (
-            batches_by_speed(w) if self.pace == "speed" else steps.evaluated_batches(w, "first")
-        ):
+        for batch in _by_speed(w) if self.pace == "speed" else steps.evaluated_batches(w, "first"):
             gradient_P = steps.weighted_gradient(w, batch)
             with w.phase("merge"):
                 side.poll()
@@ -90,6 +89,18 @@ class ADPSGD(Method):
         with w.phase("merge"):
             side.wait_for_end()
         average_all(w)
+
+
+def _by_speed(w: Worker) -> Iterator[Batch]:
+    """This worker's share of all batches, spread evenly over the steps of the plan."""
+    rates = [s / b for s, b in zip(w.plan.speeds, w.plan.shares, strict=True)]
+    total = w.plan.steps
+    own = split_batch(total * w.size, rates, w.size)[w.rank]
+    for done in range(w.steps, total):
+        first, last = done * own // total, (done + 1) * own // total
+        w.keep_pace(done, first, (1, last - first))
+        w.evaluate(done)
+        yield from w.batches(last - first)
 
 
 class _Active:

@@ -18,7 +18,7 @@ from thinwire.compress.rounding import MeanForm
 from thinwire.errors import InputError, check_choices
 from thinwire.methods._stream import Stream
 from thinwire.methods.base import Method, Paper, Traits
-from thinwire.methods.rounds import batches_by_speed, check_lr_scale
+from thinwire.methods.rounds import check_lr_scale
 from thinwire.methods.streaming import StreamingDiLoCo
 from thinwire.worker import Batch, Worker
 
@@ -49,7 +49,7 @@ class Continuous(Method):
         lr_scale: multiplies the learning rate of the local steps, as in `localsgd`.
         pace: with "speed", faster workers take more steps. With "equal" they never get more work.
             With "auto", a script's faster ranks get larger batches, or more steps where the batches
-            must stay equal.
+            must stay equal. In a task both mean more steps, unless it keeps checkpoints.
 
     Example:
         >>> Continuous(pace="speed").follows_speed, Continuous().follows_speed
@@ -131,11 +131,10 @@ class Continuous(Method):
         is_task = w.plan.steps < math.inf
         if not is_task and self.pace == "speed":
             return w.batches()
-        if not is_task or self.pace == "equal":
-            return _in_step(w, lambda: stream.keep_near(self.max_steps))
-        if w.before_step is not None:  # a checkpoint needs places that all workers pass
-            return batches_by_speed(w)
-        return _on_demand(w, stream)
+        # A task's checkpoints need steps that all workers pass.
+        if is_task and self.pace != "equal" and w.before_step is None:
+            return _on_demand(w, stream)
+        return _in_step(w, lambda: stream.keep_near(self.max_steps))
 
 
 def _in_step(w: Worker, after_step: Callable[[], None]) -> Iterator[Batch]:

@@ -14,7 +14,7 @@ from thinwire._base.flat import for_mean
 from thinwire.errors import InputError
 from thinwire.methods.base import LONGER, Look, Wishes, local_model_traits
 from thinwire.wire.staging import to_host
-from thinwire.worker import Batch, Worker
+from thinwire.worker import Worker
 from thinwire.worker.batches import split_batch
 
 Pace: TypeAlias = Literal["equal", "speed"]
@@ -89,18 +89,6 @@ def local_rounds(
         done, total = min(done + length, w.plan.steps), sum(samples)
         yield Round(done=done, shares=tuple(each / total for each in samples))
         w.evaluate(done)
-
-
-def batches_by_speed(w: Worker) -> Iterator[Batch]:
-    """This worker's share of all batches, spread evenly over the steps of the plan."""
-    rates = [s / b for s, b in zip(w.plan.speeds, w.plan.shares, strict=True)]
-    total = w.plan.steps
-    own = split_batch(total * w.size, rates, w.size)[w.rank]
-    for done in range(w.steps, total):
-        first, last = done * own // total, (done + 1) * own // total
-        w.keep_pace(done, first, (1, last - first))
-        w.evaluate(done)
-        yield from w.batches(last - first)
 
 
 def ramped(lr_scale: float, lr_ramp: int, step: float) -> float:
