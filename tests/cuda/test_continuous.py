@@ -18,7 +18,7 @@ from thinwire.testing.processes import run_processes
 
 pytestmark = pytest.mark.device(gpus=2)
 
-WIDTH, LAYERS, STEPS = 256, 8, 22
+WIDTH, LAYERS, STEPS = 384, 8, 22
 TIMED = 8
 """The first steps wait for the GPU to time it, and a later one to compare the ranks' data."""
 NUM_PARAMS = LAYERS * WIDTH * WIDTH
@@ -69,14 +69,15 @@ def host(rank, size):
     outcomes = {"ddp": trained(None)}
     torch.cuda.empty_cache()
     total = torch.cuda.get_device_properties(torch.cuda.current_device()).total_memory
-    # As much as DDP has needed. With a larger GPU on rank 0, the ranks code in different places.
-    reserved = torch.cuda.max_memory_reserved()
+    # What DDP has needed, and one of the allocator's segments, which has several such models.
+    reserved = torch.cuda.max_memory_reserved() + (20 << 20)
     outcomes["local"] = trained("localsgd", every=1000)
     outcomes["roomy"] = trained("continuous", pace="equal")
     outcomes["paused"] = trained("continuous", pause_at=4, pace="equal")
+    gc.collect()
     torch.cuda.empty_cache()
     torch.cuda.reset_peak_memory_stats()
-    if rank == 1:
+    if rank == 1:  # so the two ranks code in different places
         torch.cuda.set_per_process_memory_fraction(reserved / total)
     outcomes["full"] = trained("continuous", pace="equal")
     return outcomes
@@ -84,7 +85,7 @@ def host(rank, size):
 
 @pytest.fixture(scope="module")
 def ranks():
-    outcomes = run_processes(host, 2, deadline=600, env={"STANDIN_COPY_MS": "2"})
+    outcomes = run_processes(host, 2, deadline=180, env={"STANDIN_COPY_MS": "2"})
     assert all(isinstance(outcome, dict) for outcome in outcomes), outcomes
     return outcomes
 
