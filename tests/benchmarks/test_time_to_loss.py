@@ -122,7 +122,7 @@ def test_the_rows_with_parts_show_their_real_runs_once_those_are_stored(mark):
         assert f"| `auto` | **1448** | **724**{mark} | **724**{mark} |" in page
         assert f"| `lags --parts auto` |  | **724**{mark} | **724**{mark} |  |" in page
     assert ("| `lags --parts auto` | 0.2 |" in results) == (not mark)
-    assert ("--parts auto` is 2.0× as fast as DDP" in readme) == (not mark)
+    assert ("On uneven hosts, `auto` is 2.0× as fast as DDP" in readme) == (not mark)
 
 
 @pytest.mark.slow
