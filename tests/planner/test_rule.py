@@ -144,6 +144,11 @@ def test_direct_sends_are_held_up_by_an_uplink_that_a_ring_passes_once():
             "so high a learning rate on 4 ranks",
         ),
         (
+            with_rounds_of(2, rate=0.11),
+            with_rounds_of(2, rate=0.13),
+            "so high a learning rate on 2 ranks",
+        ),
+        (
             with_rounds_of(3, steps=3 * FEWEST_ROUNDS + 1),
             with_rounds_of(3, steps=3 * FEWEST_ROUNDS - 1),
             f"fewer than {FEWEST_ROUNDS} averages",

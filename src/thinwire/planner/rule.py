@@ -57,6 +57,10 @@ MOST_DRIFT = 0.8
 """For the other ranks' steps in a round, times `Situation.rate`. In benchmarks/choosing/advice.py,
 small transformers end about 2.5 % above DDP's loss for each unit of that product."""
 
+HIGHEST_RATE = 0.12
+"""Of `Situation.rate`. Above a tenth, the bare name no longer dares to lengthen Adam's local steps
+as much as they need, and a short training then falls behind DDP's."""
+
 _USUAL_RATE = 0.045
 """Stands for a rate that says little. Four ranks may then take six steps in a round."""
 
@@ -109,11 +113,14 @@ class Situation:
         return between_hosts * self.detour * VALUE_BYTES / self.value_bytes
 
     @property
+    def telling_rate(self) -> float:
+        """`rate`, or 0 where it says little: adapters and embeddings bear high rates."""
+        return 0.0 if self.adapters or self.embeddings else self.rate
+
+    @property
     def longest_round(self) -> float:
         """The most steps between two averages with which the loss should end near DDP's."""
-        # Adapters and embeddings bear high rates, and SGD's rate doesn't tell how far it moves.
-        is_telling = self.rate and not (self.adapters or self.embeddings)
-        drift = (len(self.step_times) - 1) * (self.rate if is_telling else _USUAL_RATE)
+        drift = (len(self.step_times) - 1) * (self.telling_rate or _USUAL_RATE)
         return min(MOST_DRIFT / drift, LONGEST_ROUND)
 
     @property
@@ -295,7 +302,7 @@ class Advice:
             return ""
         if best.machines > MOST_RANKS:
             cause = f"With more than {MOST_RANKS} ranks"
-        elif self.situation.longest_round < MIN_STEPS:
+        elif self.situation.telling_rate > HIGHEST_RATE:
             cause = f"With so high a learning rate on {best.machines} ranks"
         elif best.every > self.situation.longest_round:
             cause = f"With about {math.ceil(best.every)} steps between two averages"
