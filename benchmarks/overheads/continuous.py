@@ -60,6 +60,8 @@ def train(rank: int, method: dict[str, object], millions: int, device: str) -> U
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     gradient = torch.randn(10**6, generator=torch.Generator().manual_seed(rank)).to(device)
     tw.distribute(model, optimizer, progress=False, **method)
+    if device == "cuda":  # laying the weights out as one vector has held them twice
+        torch.cuda.reset_peak_memory_stats()
     marks = []
     for step in range(WARM_UP + STEPS + 1):
         if step in (WARM_UP, WARM_UP + STEPS):
