@@ -27,6 +27,12 @@ def round_kernels(x: torch.Tensor, least: int) -> ModuleType | None:
     return load_kernels(_ROUNDS) if suited and x.numel() >= least else None
 
 
+def load_all() -> None:
+    """Load both modules. The Makefile calls it, so that the first run needn't compile."""
+    kernels()
+    load_kernels(_ROUNDS)
+
+
 def has_round_kernels() -> bool:
     """Whether `round_kernels` has loaded its module."""
     return _ROUNDS in sys.modules
