@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 
 import thinwire as tw
 from thinwire.loop.core._running import running
-from thinwire.loop.core._schedulers import _lowest_at, schedule_length
+from thinwire.loop.core._schedulers import _lowest_at, peak_of, schedule_length
 
 
 def cosine(step):
@@ -71,6 +71,29 @@ def test_the_length_comes_from_the_scheduler_and_the_loader(make, each_step, len
 def test_a_schedule_ends_no_training_that_may_still_learn(make, length):
     groups = [{"params": [param]} for param in torch.nn.Linear(2, 1).parameters()]
     assert schedule_length(make(torch.optim.SGD(groups, 0.1)), probe=True, final=True) == length
+
+
+def cyclic(optimizer):
+    return schedules.CyclicLR(optimizer, 0.01, 0.7, 5000)
+
+
+@pytest.mark.parametrize(
+    ("make", "peak"),
+    [
+        (warm, 0.1),
+        (cyclic, 0.7),
+        (lambda x: schedules.OneCycleLR(x, 0.7, 9000), 0.7),
+        (lambda x: schedules.LambdaLR(x, lambda step: min(step / 900, 7)), 0.7),
+        (lambda x: schedules.SequentialLR(x, [schedules.ConstantLR(x), cyclic(x)], [9]), 0.7),
+        (lambda x: schedules.ChainedScheduler([cyclic(x), schedules.StepLR(x, 9000)]), 0.7),
+    ],
+)
+def test_a_schedules_peak_is_known_before_its_first_step(make, peak):
+    optimizer = torch.optim.SGD(torch.nn.Linear(2, 1).parameters(), 0.1)
+    scheduler, rate = make(optimizer), optimizer.param_groups[0]["lr"]
+    state = scheduler.state_dict()
+    assert peak_of([optimizer]) == pytest.approx(peak, rel=1e-3)  # not every step is asked
+    assert (scheduler.state_dict(), optimizer.param_groups[0]["lr"]) == (state, rate)
 
 
 COUNTING = {

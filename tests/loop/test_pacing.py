@@ -163,6 +163,7 @@ def scheduled(rank, size, frozen):
             second.step()
             for each in schedulers:
                 each.step()
+                assert "step" not in each.state_dict()
     return rates, second.param_groups[0]["lr"], [p.item() for p in model.parameters()]
 
 

@@ -12,7 +12,7 @@ import thinwire as tw
 from thinwire.errors import InputError
 from thinwire.run.settings import MethodSpec
 from thinwire.testing.processes import run_processes
-from thinwire.worker.stepping import rates_times
+from thinwire.worker.stepping import on_trial, rates_times
 
 METHODS = [
     "localsgd:every=4",
@@ -134,3 +134,28 @@ def test_a_rate_that_the_optimizer_sets_itself_stays():
     with rates_times(optimizer, 2):
         optimizer.param_groups[0]["lr"] = 0.5
     assert optimizer.param_groups[0]["lr"] == 0.5
+
+
+def test_a_rate_that_the_optimizer_derives_from_the_raised_one_is_raised_only_once():
+    optimizer = torch.optim.SGD([torch.nn.Parameter(torch.ones(1))], 0.1)
+    for _ in range(9):
+        with rates_times(optimizer, 2):
+            optimizer.param_groups[0]["lr"] *= 0.99
+    assert optimizer.param_groups[0]["lr"] == pytest.approx(0.1 * 0.99**9)
+
+
+def test_a_scripts_step_hooks_see_the_plain_rate_and_no_trial():
+    weight, seen = torch.nn.Parameter(torch.zeros(1)), []
+    weight.grad = torch.ones(1)
+    optimizer = torch.optim.SGD([weight], 1.0)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+    optimizer.register_step_pre_hook(lambda *_: seen.append(optimizer.param_groups[0]["lr"]))
+    optimizer.register_step_post_hook(lambda *_: scheduler.step())
+    for _ in range(3):
+        with rates_times(optimizer, 2):
+            optimizer.step()
+    assert seen == [1, 0.5, 0.25]
+    assert weight.item() == -2 * sum(seen)
+    with on_trial(optimizer):
+        optimizer.step()
+    assert scheduler.last_epoch == 3

@@ -66,8 +66,9 @@ _ELSEWHERE = "to reach a training in another process"
 
 COLLECTIVES = (
     "all_gather all_gather_into_tensor all_gather_object all_gather_single all_reduce all_to_all "
-    "all_to_all_single barrier broadcast broadcast_object_list gather gather_object "
-    "monitored_barrier reduce reduce_scatter reduce_scatter_tensor scatter scatter_object_list"
+    "all_to_all_single barrier broadcast broadcast_object_list gather gather_into_tensor "
+    "gather_object gather_single monitored_barrier reduce reduce_scatter reduce_scatter_single "
+    "reduce_scatter_tensor scatter scatter_object_list"
 )
 """The functions of torch.distributed in which all ranks of a group take part."""
 
@@ -207,6 +208,7 @@ register(
     Row("accelerate.utils.memory", "should_reduce_batch_size", "to keep batches equal", "warn"),
     Row(f"{_LIGHTNING}.Trainer", "predict test validate strategy", "to give whole results"),
     Row("torch.utils.data.DataLoader", "__len__", "to count the batches that a rank is assigned"),
+    Row("torch", "load", "to open a checkpoint that holds a scheduler of 0.9.0"),
     Row(
         "torch.utils.data.dataloader._BaseDataLoaderIter",
         "_next_index __next__",

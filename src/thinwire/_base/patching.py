@@ -10,6 +10,7 @@ library lacks the name: an error or a warning that names the lost feature.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 import os
@@ -19,7 +20,7 @@ import threading
 import warnings
 import weakref
 from array import array
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import compress, filterfalse
 from types import ModuleType
 from typing import Any, TypeAlias
@@ -115,6 +116,20 @@ def substitute(target: str, value: Any, *, on: Any = None) -> Patch:
     """Give an attribute another value. The arguments and errors are those of `patch`."""
     owner, name = _locate(target, on)
     return Patch() if owner is None else Patch(owner, name).apply(value)
+
+
+@contextlib.contextmanager
+def unpatched(owner: Any) -> Iterator[None]:
+    """Within, an object has its own attributes again, so that it can be stored."""
+    with contextlib.ExitStack() as undo:
+        for top in [each for each in _topmost.values() if each._owner is owner]:
+            lowest = top
+            while lowest._below is not None:
+                lowest = lowest._below
+            if vars(owner).get(top._name, _ABSENT) is top._value:
+                top._assign(lowest._before)
+                undo.callback(top._assign, top._value)
+        yield
 
 
 class SharedPatch:

@@ -396,6 +396,17 @@ def mark_stepped(optimizer: Optimizer) -> None:
     vars(optimizer)["_opt_called"] = True
 
 
+def step_hooks(optimizer: Optimizer) -> list[dict[int, Callable[..., Any]]]:
+    """The hooks that torch runs around a step: the optimizer's own before it and after it, and then
+    those of all optimizers. None if this optimizer's step runs no hooks."""
+    names = [f"_optimizer_step_{when}_hooks" for when in ("pre", "post")]
+    if not (getattr(type(optimizer).step, "hooked", False) and vars(optimizer).keys() >= {*names}):
+        return []
+    home = vars(sys.modules[Optimizer.__module__])
+    common = [home.get(f"_global_optimizer_{when}_hooks", {}) for when in ("pre", "post")]
+    return [*(vars(optimizer)[name] for name in names), *common]
+
+
 def inner_schedulers(scheduler: Any) -> list[Any]:
     """The schedulers that a `SequentialLR` or `ChainedScheduler` steps."""
     lists = [each for each in vars(scheduler).values() if isinstance(each, list | tuple)]

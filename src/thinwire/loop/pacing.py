@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
-from thinwire._base.patching import substitute
 from thinwire.errors import InputError
 from thinwire.loop.core._control import AbstractGather
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._running import running, running_loops
-from thinwire.loop.core._schedulers import schedulers_for
+from thinwire.loop.core._schedulers import route_steps, schedulers_for
 from thinwire.loop.core._settings import same_setting, settings_of
 from thinwire.loop.core._timing import StepTimer
 from thinwire.loop.hooks._base import open_hooks
@@ -302,10 +302,7 @@ def _own_stretch(pacer: Pacer, schedulers: Sequence[tuple[Any, Loop]]) -> Iterat
     count = counts[pacer.loops[0].comm.rank]
     with contextlib.ExitStack() as undo:
         for scheduler, loop in schedulers:
-            step = _following(scheduler.step, pacer, loop)
-            undo.callback(
-                substitute("torch.optim.lr_scheduler.LRScheduler.step", step, on=scheduler)
-            )
+            undo.callback(route_steps(scheduler, partial(_follow, pacer, loop)))
         for taken in range(count):
             end = first - (-(taken + 1) * length // count)  # the last one is alike on all ranks
             for _ in pacer.tries(end):
@@ -313,12 +310,9 @@ def _own_stretch(pacer: Pacer, schedulers: Sequence[tuple[Any, Loop]]) -> Iterat
     pacer.end_round()
 
 
-def _following(step: Callable[..., None], pacer: Pacer, loop: Loop) -> Callable[..., None]:
-    def follow(*args: Any, **kwargs: Any) -> None:
-        for _ in range(1 if args or kwargs else pacer.schedule_steps(loop)):
-            step(*args, **kwargs)
-
-    return follow
+def _follow(pacer: Pacer, loop: Loop, step: Any, /, *args: Any, **kwargs: Any) -> None:
+    for _ in range(1 if args or kwargs else pacer.schedule_steps(loop)):
+        step(*args, **kwargs)
 
 
 def schedulers_of(loops: Sequence[Loop]) -> list[tuple[Any, Loop]]:

@@ -53,10 +53,12 @@ class Kind(NamedTuple):
         }
 
 
-def kind_of(model: nn.Module, optimizers: Sequence[torch.optim.Optimizer], trained: int) -> Kind:
-    """Of a model with so many trained parameters."""
+def kind_of(
+    model: nn.Module, optimizers: Sequence[torch.optim.Optimizer], trained: int, peak: float = 0.0
+) -> Kind:
+    """Of a model with so many trained parameters, whose schedulers reach this rate."""
     name = type(optimizers[0]).__name__.lower()
-    return _kind(model, name, max(map(peak_rate, optimizers)), trained)
+    return _kind(model, name, max(peak, *map(peak_rate, optimizers)), trained)
 
 
 def kind_of_task(task: Task, optimizer: str, peak: float) -> Kind:

@@ -38,8 +38,10 @@ from thinwire.loop.interface import (
     batch_indices,
     optimized,
     order_generators,
+    route_steps,
     schedule_length,
     schedulers_of,
+    steps_of,
     tell_epoch,
 )
 from thinwire.runtime import Runner
@@ -216,10 +218,7 @@ class Pacing:
         _reseed()
         for scheduler, _ in schedulers_of([self.loop]):
             self._schedulers[scheduler] = scheduler.step
-            step = partial(self._schedule, scheduler)
-            self._undo.callback(
-                substitute("torch.optim.lr_scheduler.LRScheduler.step", step, on=scheduler)
-            )
+            self._undo.callback(route_steps(scheduler, partial(self._schedule, scheduler)))
 
     def _end_trials(self) -> None:
         self._per_step = self._seen[-1] & self._seen[-2]
@@ -245,9 +244,7 @@ class Pacing:
         loop, client, setup = self.loop, self._client, self._client.setup
         self._unhook()
         self._unpatch()
-        self._done = {
-            s: vars(s).get("last_epoch", 0) for s in self._schedulers if self._per_step[s]
-        }
+        self._done = {s: steps_of(s) for s in self._schedulers if self._per_step[s]}
         steps = min(setup.plan.steps, self._length)
         if steps == ENDLESS:  # a loop that counts its own steps would outrun its scheduler
             ends = [
@@ -319,7 +316,7 @@ class Pacing:
                     "loader: iterate over one DataLoader in every epoch"
                 )
 
-    def _schedule(self, scheduler: Any, *args: Any, **kwargs: Any) -> None:
+    def _schedule(self, scheduler: Any, _: Any, /, *args: Any, **kwargs: Any) -> None:
         """Takes the place of `scheduler.step`."""
         if isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
             _refuse_schedule("ReduceLROnPlateau would see only this worker's metrics")

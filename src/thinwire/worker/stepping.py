@@ -13,9 +13,14 @@ from typing import Any, Protocol, runtime_checkable
 import torch
 
 from thinwire._base.passes import step_bytes
+from thinwire._base.torch_internals import step_hooks
 from thinwire.compress.differences import outer_kernels
 from thinwire.errors import InputError
 from thinwire.wire.base import Comm, Work
+
+_OWN_DECAY = 0.1
+"""An optimizer may set its own rate in a step. If that is within this share of the raised rate, it
+was derived from it, and would be raised again and again."""
 
 
 def step_work(params_P: torch.Tensor) -> Work:
@@ -37,15 +42,49 @@ def rates_times(optimizer: torch.optim.Optimizer, lr_scale: float) -> Iterator[N
             f"lr_scale = {lr_scale:g}, but this {type(optimizer).__name__} has no learning rate: "
             "leave out lr_scale, or give the optimizer an lr"
         )
-    rates = [(group, group["lr"], group["lr"] * lr_scale) for group in groups]
-    for group, _, scaled in rates:
-        group["lr"] = scaled
-    try:
+    raised = _RaisedRates(groups, lr_scale)
+    tables = step_hooks(optimizer) if groups else []
+    modules = (getattr(hook, "__module__", "") for table in tables for hook in table.values())
+    with contextlib.ExitStack() as undo:
+        undo.callback(raised.restore)
+        if all(str(module).startswith("thinwire.") for module in modules):
+            raised.enter()
+        else:  # a script's hook may step a scheduler, so ours are the innermost
+            undo.enter_context(optimizer.register_step_pre_hook(raised.enter))
+            handle = undo.enter_context(optimizer.register_step_post_hook(raised.leave))
+            for key in [key for key in tables[1] if key != handle.id]:
+                tables[1][key] = tables[1].pop(key)
         yield
-    finally:
+
+
+class _RaisedRates:
+    """Raises rates once, also where an optimizer's step calls that of its base class."""
+
+    def __init__(self, groups: list[dict[str, Any]], lr_scale: float):
+        self._groups = groups
+        self._lr_scale = lr_scale
+        self._rates: list[tuple[dict[str, Any], Any, Any]] = []
+        self._depth = 0
+
+    def enter(self, *_: Any) -> None:
+        self._depth += 1
+        if self._depth == 1:
+            self._rates = [(x, x["lr"], x["lr"] * self._lr_scale) for x in self._groups]
+            for group, _plain, scaled in self._rates:
+                group["lr"] = scaled
+
+    def leave(self, *_: Any) -> None:
+        self._depth -= 1
+        if not self._depth:
+            self.restore()
+
+    def restore(self) -> None:
+        rates, self._rates = self._rates, []
         for group, plain, scaled in rates:
-            if group["lr"] is scaled:  # else the optimizer sets its own rate
+            if (now := group["lr"]) is scaled:
                 group["lr"] = plain
+            elif abs(now - scaled) < min(_OWN_DECAY * scaled, abs(now - plain)):
+                group["lr"] = now / self._lr_scale
 
 
 @runtime_checkable
@@ -69,13 +108,16 @@ def on_trial(optimizer: torch.optim.Optimizer) -> Iterator[None]:
     """Within, the optimizer works on a copy of its state, which is dropped afterwards."""
     # Some optimizers count their steps in their groups, or in attributes.
     tables: list[dict[Any, Any]] = [vars(optimizer), optimizer.state, *optimizer.param_groups]
-    originals = [dict(table) for table in tables]
+    after_step = step_hooks(optimizer)[1:2]  # a scheduler that is stepped there would count it
+    originals = [dict(table) for table in (*tables, *after_step)]
     for table in tables[1:]:
         table.update({key: _copied(value) for key, value in table.items()})
+    for hooks in after_step:
+        hooks.clear()
     try:
         yield
     finally:
-        for table, original in zip(tables, originals, strict=True):
+        for table, original in zip((*tables, *after_step), originals, strict=True):
             table.clear()
             table.update(original)
 

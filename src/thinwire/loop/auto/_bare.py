@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 
 from thinwire.loop.auto._links import time_all_reduce
 from thinwire.loop.core._loop import Loop
+from thinwire.loop.core._schedulers import peak_of
 from thinwire.loop.core._steps import GradientRules
 from thinwire.methods import Method, load_method
 from thinwire.methods._fitting import (
@@ -47,7 +48,7 @@ def facts_of(model: nn.Module, optimizers: Sequence[Optimizer], ranks: int) -> F
     if ranks == 1 or not all("adam" in name.lower() for name in names):
         return facts
     trained = sum(param.numel() for param in model.parameters() if param.requires_grad)
-    kind = kind_of(model, optimizers, trained)
+    kind = kind_of(model, optimizers, trained, peak_of(optimizers))
     return replace(facts, rate=kind.rate, embeddings=kind.embeddings)
 
 

@@ -20,6 +20,7 @@ from thinwire.loop.auto._drift import GradientSigns
 from thinwire.loop.auto._links import Link, spare_host_memory, time_link
 from thinwire.loop.auto._reviews import Report, Reviews
 from thinwire.loop.core._loop import Loop
+from thinwire.loop.core._schedulers import peak_of
 from thinwire.loop.core._steps import rules_for
 from thinwire.loop.core._timing import StepTimer
 from thinwire.methods import SSGD, Auto, Continuous, Method, load_method
@@ -242,7 +243,8 @@ class Chooser:
         numel = sum(map(len, vectors))
         nbytes = sum(vector.nbytes for vector in vectors)
         own = [seconds, spare_host_memory(), self._length(), self.pacing_hint, self._batch_factor]
-        kind = kind_of(self._first.model, [loop.optimizer for loop in self._loops], numel)
+        optimizers = [loop.optimizer for loop in self._loops]
+        kind = kind_of(self._first.model, optimizers, numel, peak_of(optimizers))
         reports = self._gather.share([*own, list(kind)])
         if len(reports) < self._comm.size:
             self._give_up()

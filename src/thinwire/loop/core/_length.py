@@ -12,7 +12,7 @@ from typing import Any
 from torch.optim import Optimizer
 
 from thinwire._base.patching import Patch
-from thinwire.loop.core._schedulers import schedule_length, schedulers_for
+from thinwire.loop.core._schedulers import schedule_length, schedulers_for, steps_of
 from thinwire.loop.data._timing import LoadingClock
 from thinwire.loop.hooks._wrappers import alive
 
@@ -67,7 +67,7 @@ class TrainingLength:
         self._batches.append(self._loading.batches.copy())
         if len(self._batches) == 1 and self.on_found is not None:
             # The count of a resumed scheduler doesn't show whether it is of steps or of epochs.
-            self._is_new = any(each.last_epoch <= 1 for each in schedulers_for([self._optimizer]))
+            self._is_new = any(steps_of(each) <= 1 for each in schedulers_for([self._optimizer]))
         elif len(self._batches) == _WATCHED:
             self._watching()
             if self.on_found is not None:
@@ -100,11 +100,12 @@ class TrainingLength:
         steps = 0.0
         for scheduler in schedulers_for([self._optimizer]):
             end = schedule_length(scheduler, probe=True)
-            if done > 2 and scheduler.last_epoch in (size * (done - 1), size * done):
+            taken = steps_of(scheduler)
+            if done > 2 and taken in (size * (done - 1), size * done):
                 steps = max(steps, end / size)  # Accelerate steps it once for each rank
-            elif scheduler.last_epoch >= done - 2:
+            elif taken >= done - 2:
                 steps = max(steps, end)
-            elif epoch and abs(scheduler.last_epoch - done // epoch) <= 1:
+            elif epoch and abs(taken - done // epoch) <= 1:
                 steps = max(steps, end * epoch)
         return int(steps) if steps > done else 0
 

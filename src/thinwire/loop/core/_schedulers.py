@@ -1,19 +1,25 @@
-"""Finds a script's learning-rate schedulers, and reads how long each one is."""
+"""Finds a script's learning-rate schedulers, and reads how long each one is, and how high."""
 
 from __future__ import annotations
 
 import copy
+import math
+import warnings
 from collections.abc import Callable, Sequence
-from types import CellType, FunctionType, MethodType, ModuleType
+from types import CellType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR
 
+from thinwire._base.patching import Patch, patch
 from thinwire._base.torch_internals import inner_schedulers
 from thinwire.loop.hooks._wrappers import alive, unwrapped
 
 _LONGEST = 1 << 24
+
+_EACH_STEP = 200
+"""So many first steps of a schedule are all searched for its peak, and later ones 3 % apart."""
 
 
 def schedulers_for(optimizers: Sequence[Optimizer]) -> list[Any]:
@@ -26,6 +32,66 @@ def schedulers_for(optimizers: Sequence[Optimizer]) -> list[Any]:
         for each in found
         if id(each) not in inner and id(unwrapped(vars(each).get("optimizer"))) in own
     ]
+
+
+def route_steps(scheduler: Any, around: Callable[..., Any]) -> Patch:
+    """Make one scheduler's `step` call `around(plain, *args, **kwargs)`. Its class is patched,
+    because `state_dict()` copies all that the object has."""
+
+    def routed(plain: Callable[..., Any], called: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if called is not scheduler:
+            return plain(called, *args, **kwargs)
+        return around(MethodType(plain, called), *args, **kwargs)
+
+    return patch("torch.optim.lr_scheduler.LRScheduler.step", routed, on=type(scheduler))
+
+
+def steps_of(scheduler: Any) -> int:
+    """How often a scheduler has been stepped. A `ChainedScheduler` keeps no count of its own."""
+    inner = (steps_of(each) for each in inner_schedulers(scheduler))
+    return vars(scheduler).get("last_epoch", max(inner, default=0))
+
+
+def peak_of(optimizers: Sequence[Optimizer]) -> float:
+    """The highest rate that these optimizers' schedulers will set; 0 if they don't say."""
+    return max(map(_peak, schedulers_for(optimizers)), default=0.0)
+
+
+def _peak(scheduler: Any, limit: float = math.inf) -> float:
+    own = vars(scheduler)
+    if not (inner := inner_schedulers(scheduler)):
+        named = own.get("max_lrs") or [own.get("max_lr")]
+        named = [rate for rate in named if isinstance(rate, float)]
+        return max([_highest_rate(scheduler, limit), *named])
+    if "_milestones" in own:
+        starts = [0, *own["_milestones"], limit]
+        return max(_peak(each, starts[i + 1] - starts[i]) for i, each in enumerate(inner))
+    base = max(float(x.get("initial_lr", 0)) for x in scheduler.optimizer.param_groups)
+    return base and base * math.prod(max(_peak(each, limit) / base, 1) for each in inner)
+
+
+def _highest_rate(scheduler: Any, limit: float) -> float:
+    """Ask a twin of the scheduler, which has groups of its own, for its rates."""
+    limit = min(limit, schedule_length(scheduler, probe=False) or _LONGEST)
+    step, highest = 0, 0.0
+    try:
+        twin = copy.copy(scheduler)
+        groups = [x | {"lr": x["initial_lr"]} for x in scheduler.optimizer.param_groups]
+        twin.optimizer = SimpleNamespace(param_groups=groups)
+        if "lr_lambdas" in vars(twin):
+            twin.lr_lambdas = [_twin(factor) for factor in twin.lr_lambdas]
+        with warnings.catch_warnings(action="ignore"):  # that `get_lr` is only for `step`
+            while step < limit:
+                twin.last_epoch = step
+                rates = [float(rate) for rate in twin.get_lr()]
+                highest = max(highest, *rates)
+                # Some go on from the last rate, which would be wrong after a jump.
+                for group, rate in zip(groups if step < _EACH_STEP else (), rates, strict=False):
+                    group["lr"] = rate
+                step += 1 if step < _EACH_STEP else step // 32
+    except Exception:  # the script's own function, or a scheduler that goes by a metric
+        pass
+    return highest
 
 
 def schedule_length(scheduler: Any, *, probe: bool, final: bool = False) -> int:
