@@ -3,6 +3,7 @@
 import json
 import subprocess
 import sys
+import time
 import warnings
 
 import pytest
@@ -151,3 +152,27 @@ def test_an_unedited_script_in_float16_learns_one_model(tmp_path, method):
     assert first == second
     assert first[0] == "nccl"
     assert first[1] < 0.8
+
+
+def summing_in_each_step(rank, size):
+    warnings.simplefilter("ignore")
+    become_host(rank)
+    dist.init_process_group("nccl")
+    sums = []
+    for name in ("ashl", "adsp"):
+        model = nn.parallel.DistributedDataParallel(nn.Linear(16, 16).cuda())
+        optimizer = torch.optim.SGD(model.parameters(), 0.02)
+        with tw.ddp_hook(model, method=name, deadline=60):
+            for x in torch.randn(30, 4, 16).cuda():
+                time.sleep(0.03 * rank)  # so rank 0's sum is on its GPU before the other's commit
+                optimizer.zero_grad()
+                model(x).square().mean().backward()
+                optimizer.step()
+                dist.all_reduce(total := torch.ones(1, device="cuda"))
+                sums.append(total.item())
+    dist.destroy_process_group()
+    return sums
+
+
+def test_the_parameter_server_answers_while_a_scripts_collective_holds_its_gpu():
+    assert run_processes(summing_in_each_step, 2, deadline=300) == [[2.0] * 60] * 2

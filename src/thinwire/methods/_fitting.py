@@ -233,7 +233,7 @@ def fitted_line(method: Method, facts: Facts) -> str:
     """Tells the user what a bare name has become."""
     kind = type(method)
     name, settings = name_of(kind), RULES[kind](facts)
-    length = f"a schedule of {facts.steps}" if facts.steps else "an unknown length"
+    length = f"a schedule of {facts.steps} steps or epochs" if facts.steps else "an unknown length"
     ranks = f"{facts.ranks} ranks on a slow link" if facts.slow_link else f"{facts.ranks} ranks"
     training = ", ".join(filter(None, [facts.optimizer, f"{ranks} and {length}"]))
     key = next(iter(settings))

@@ -72,6 +72,7 @@ class ADSP(Served):
         down: "topk" gives a reply as many entries as a commit, with error feedback. The server
             then keeps a copy of the model for each worker, and each worker one more.
         lr_scale: multiplies the learning rate of each worker's own steps, as in `localsgd` (ours).
+        pace: "speed" gives a DDP script batches on demand, even if its loop could tell.
 
     Example:
         >>> ADSP(check=60, commits=1, floor=10).rate
@@ -87,6 +88,7 @@ class ADSP(Served):
     density: float = 1.0
     down: Down = "none"
     lr_scale: float = 1.0
+    pace: Literal["auto", "speed"] = "auto"
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Hu, Wang and Wu",
@@ -120,7 +122,7 @@ class ADSP(Served):
             raise InputError(f"lr_scale = {self.lr_scale} needs local = 'steps'")
 
     def __repr__(self) -> str:
-        return repr_without_defaults(self, "density", "down", "lr_scale")
+        return repr_without_defaults(self, "density", "down", "lr_scale", "pace")
 
     def rule(self, center: Center) -> Rule:
         """See `Served`."""

@@ -23,6 +23,8 @@ from thinwire.worker import Worker
 _WINDOW = 5  # cycles in a profile, cycles that make a drift, and loss means that make a plateau
 _DRIFT = 0.25
 _JUMP = 2.0  # a script's worker whose steps are off by this factor twice is profiled anew at once
+_MISSED = 8  # cycles without a commit, after which the bound leaves a script's worker out
+_LEAST_SILENCE = 1.0  # seconds; a shorter pause may be the garbage collector's
 _PLATEAU = 0.98
 _LOW = 0.15
 _LATEST = 0.75  # of a training, after which the fine stage begins at any loss
@@ -45,6 +47,7 @@ class ASHL(Served):
     holding a rank back could block a barrier. Cycles there grow at most by doubling, and a worker
     is profiled again if its profile turns out to be that of a warm-up. In the adaptive variant,
     a fine cycle there ends after twice its planned time, and two such cycles cause a new plan.
+    The bound leaves out a worker that has been silent for eight cycles and a second.
 
     Args:
         coarse: local steps of the slowest worker in the coarse stage, at least 1.
@@ -62,6 +65,7 @@ class ASHL(Served):
         down: "topk" gives a reply as many entries as a commit, with error feedback. The server
             then keeps a copy of the model for each worker, and each worker one more.
         lr_scale: multiplies the learning rate of each worker's own steps, as in `localsgd` (ours).
+        pace: "speed" gives a DDP script batches on demand, even if its loop could tell.
 
     Example:
         >>> ASHL(variant="released", threshold=0.3).coarse
@@ -77,6 +81,7 @@ class ASHL(Served):
     coarse_density: float = 1.0
     down: Down = "none"
     lr_scale: float = 1.0
+    pace: Literal["auto", "speed"] = "auto"
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Shen, Tang, Zhou, Zhang, Jia, Yu, Zhang and Li",
@@ -114,7 +119,7 @@ class ASHL(Served):
             )
 
     def __repr__(self) -> str:
-        return repr_without_defaults(self, "coarse_density", "down", "lr_scale")
+        return repr_without_defaults(self, "coarse_density", "down", "lr_scale", "pace")
 
     def rule(self, center: Center) -> Rule:
         """See `Served`."""
@@ -217,6 +222,8 @@ class _Rule(ChangesRule):
         self._entry = 1 + 4 / center.params.itemsize  # a sparse entry's size over a dense one's
         self._members: dict[int, _Member] = {}
         self._held: dict[int, float] = {}
+        self._heard: dict[int, float] = {}  # when each worker last got a reply
+        self._silent: set[int] = set()
         self._window: list[float] = []
 
     def commit(self, worker: int, message: Message) -> Replies:
@@ -225,6 +232,9 @@ class _Rule(ChangesRule):
         mean = statistics.fmean(each.samples for each in self._members.values())
         self.add(worker, message, member.samples / (mean * len(self.workers)))
         self.workers[worker] += self.is_fine
+        if worker in self._silent:  # the others needn't wait out its absence
+            self._silent.remove(worker)
+            self.workers[worker] = max(self.workers.values())
         switched = not self.is_fine and self._switch(member, message.numbers["loss"])
         if self._measure(member, message.numbers) or switched:
             self._plan()
@@ -235,6 +245,8 @@ class _Rule(ChangesRule):
         super().forget(worker)
         self._members.pop(worker, None)
         self._held.pop(worker, None)
+        self._heard.pop(worker, None)
+        self._silent.discard(worker)
         self._plan()
         return self._release()
 
@@ -243,6 +255,27 @@ class _Rule(ChangesRule):
         least = self.workers[worker] - self._method.bound - 1
         self.workers.update({i: least for i, clock in self.workers.items() if clock < least})
         return {worker: self._reply(worker)}
+
+    def due(self) -> float:
+        """When the worker that is held longest has waited for a silent one long enough."""
+        if not (self._held and self._follows_jumps):
+            return math.inf
+        members = self._members.values()
+        planned = [x.profile.cycle(*x.assigned) for x in members if x.profile and x.assigned]
+        silence = max(_MISSED * max(planned, default=0.0), _LEAST_SILENCE)
+        heard = (self._heard.get(i, min(self._held.values())) for i in self._bounding())
+        return min(heard, default=math.inf) + silence
+
+    def tick(self) -> Replies:
+        if self.center.now() >= self.due():
+            self._silent.add(min(self._bounding(), key=lambda i: self._heard.get(i, math.inf)))
+        return self._release()
+
+    def _bounding(self) -> list[int]:
+        """The workers for which a held one waits."""
+        least = max((self.workers[i] for i in self._held), default=0) - self._method.bound
+        ahead = self._silent | self._held.keys()
+        return [i for i, clock in self.workers.items() if clock < least and i not in ahead]
 
     def remark(self) -> str:
         if self.is_fine:
@@ -338,7 +371,8 @@ class _Rule(ChangesRule):
         self.center.log(**logged)
 
     def _release(self) -> Replies:
-        limit = min(self.workers.values(), default=0) + self._method.bound
+        clocks = (clock for i, clock in self.workers.items() if i not in self._silent)
+        limit = min(clocks, default=0) + self._method.bound
         return {i: self._reply(i) for i in list(self._held) if self.workers[i] <= limit}
 
     def _density(self, assigned: Assignment | None) -> float:
@@ -349,7 +383,8 @@ class _Rule(ChangesRule):
     def _reply(self, worker: int) -> Message:
         profile, assigned = self._members[worker].profile, self._members[worker].assigned
         density = self._density(assigned)
-        held = self.center.now() - self._held.pop(worker)
+        self._heard[worker] = self.center.now()
+        held = self._heard[worker] - self._held.pop(worker)
         steps = assigned.steps if assigned else 1
         numbers = {"steps": steps, "density": density, "held": held}
         if profile and assigned and self._follows_jumps:

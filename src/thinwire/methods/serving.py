@@ -137,7 +137,7 @@ class Rule(ABC):
         return 0
 
     def due(self) -> float:
-        """When `thinwire serve` is to call `tick`, on the center's clock."""
+        """When the transport is to call `tick`, on the center's clock."""
         return math.inf
 
     def tick(self) -> Replies:
@@ -313,18 +313,24 @@ def _drive(s: Server, rule: Rule, local_steps: bool) -> None:
     weighing = s.replica if isinstance(s.replica, WeighsUpdates) else None
     s.evaluate(samples)
     while working:
-        came = s.receive(ANY, "commit")
-        rank, replies = came[0], {}
-        waiting[rank] = None
-        if "away" in came.numbers:
-            del waiting[rank]
-            meetings.away(rank)
+        due, replies = rule.due(), {}
+        came = s.receive(ANY, "commit") if math.isinf(due) else s.receive(ANY, "commit", until=due)
+        if came is None:
+            replies = rule.tick()
+        elif "away" in came.numbers:
+            waiting.pop(came[0], None)
+            meetings.away(came[0])
         elif not came[1].numel():
-            del waiting[rank]
+            rank = came[0]
+            waiting.pop(rank, None)
             ended += [rank] if came.tensors else []
             working.pop(rank, None)
             replies = rule.left(rank) if samples < s.plan.samples else {}
-        elif samples < s.plan.samples:
+        elif samples >= s.plan.samples:
+            waiting[came[0]] = None
+        else:
+            rank = came[0]
+            waiting[rank] = None
             numbers = dict(came.numbers)
             meetings.committed(rank, numbers)
             # A script's ranks tell their places, and its plan is endless. A task's plan ends.

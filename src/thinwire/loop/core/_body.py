@@ -6,8 +6,11 @@ Shape suffixes: P all parameters.
 from __future__ import annotations
 
 import copy
+import inspect
 import logging
 import math
+import warnings
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
@@ -21,13 +24,15 @@ from thinwire._base.flat import Flat, Layer
 from thinwire._base.phases import Phases
 from thinwire._base.torch_internals import mark_stepped
 from thinwire.errors import NonFiniteError
-from thinwire.loop.core._optimizer import OptimizerPatch
+from thinwire.loop.core._optimizer import OptimizerPatch, state_tensors
 from thinwire.loop.core._overlap import Overlap
 from thinwire.loop.core._states import Request, State
 from thinwire.loop.record._journal import Journal, Values
 from thinwire.methods import Method
 from thinwire.methods.meetings import Place
+from thinwire.methods.serving import Served
 from thinwire.wire.base import Comm
+from thinwire.wire.staging import on_accelerator
 from thinwire.worker import Batch, Plan, Server, step_work
 from thinwire.worker.parts import Samples
 from thinwire.worker.stepping import on_trial, rates_times
@@ -301,11 +306,15 @@ class LoopBody:
 class ServedBody:
     """A server's copy of the parameters, stepped by a copy of the optimizer.
 
+    It lies in main memory. On a GPU it would queue behind a collective of rank 0's script, which
+    waits for ranks that wait for the server.
+
     Args:
         flat: the parameters of the rank in whose process the server runs.
         plan: the steps and shares of the training.
         optimizer: its settings, such as the learning rate, are followed at each step; its state is
             copied here once.
+        method: whose server this is.
 
     Attributes:
         comm: the server's endpoint, which is charged with the steps.
@@ -317,10 +326,14 @@ class ServedBody:
     update_weights: tuple[float, ...] = ()
     journal: Journal | None = None
 
-    def __init__(self, flat: Flat, plan: Plan, optimizer: torch.optim.Optimizer):
+    def __init__(self, flat: Flat, plan: Plan, optimizer: torch.optim.Optimizer, method: Method):
         self.plan = plan
         self.done = 0
-        self.params = flat.params_P.data.clone()
+        params_P = flat.params_P.data
+        only_adds = isinstance(method, Served) and method.local_steps
+        only_adds = only_adds and getattr(method, "local", "") != "accumulate"
+        moves = on_accelerator(params_P) and (only_adds or _steps_on_cpu(optimizer, params_P.dtype))
+        self.params = params_P.to("cpu" if moves else params_P.device, copy=True)
         self._grad_P = torch.zeros_like(self.params)
         self._leader = optimizer
         copies: dict[int, Any] = {}
@@ -329,7 +342,10 @@ class ServedBody:
             twin = nn.Parameter(self.params[part].view(param.shape))
             twin.grad = self._grad_P[part].view(param.shape)
             copies[id(param)] = twin
+        for x in state_tensors(optimizer).values() if moves else ():
+            copies[id(x)] = x.to("cpu", copy=True)
         self._optimizer = copy.deepcopy(optimizer, copies)
+        self._has_moved = moves
 
     @property
     def lr(self) -> float:
@@ -343,7 +359,8 @@ class ServedBody:
         for own, theirs in zip(
             self._optimizer.param_groups, self._leader.param_groups, strict=True
         ):
-            own.update({k: v for k, v in theirs.items() if k != "params"})
+            settings = {k: v for k, v in theirs.items() if k != "params"}
+            own.update(_for_cpu(settings) if self._has_moved else settings)
         self._optimizer.step()
         self.comm.spend(step_work(self._grad_P))
 
@@ -369,3 +386,25 @@ class ServedBody:
         """Restore that state, before any worker has sent anything."""
         self.params.copy_(state["params"])
         self._optimizer.load_state_dict(state["optimizer"])
+
+
+def _for_cpu(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """An optimizer's settings, without what only an accelerator has."""
+    moved = {key: x.cpu() if isinstance(x, torch.Tensor) else x for key, x in settings.items()}
+    return moved | ({"capturable": False} if "capturable" in settings else {})
+
+
+def _steps_on_cpu(optimizer: torch.optim.Optimizer, dtype: torch.dtype) -> bool:
+    """Whether a copy of an optimizer can step a weight in main memory. Some have only a GPU's
+    kernels, and some of those use them only from 4,096 values on."""
+    weight = nn.Parameter(torch.ones(64, 64, dtype=dtype, device="cpu"))
+    weight.grad = torch.ones_like(weight)
+    group = _for_cpu(optimizer.param_groups[0]) | {"params": [weight]}
+    try:
+        twin = copy.copy(optimizer)
+        twin.param_groups, twin.state = [group], defaultdict(dict)
+        with warnings.catch_warnings(action="ignore"), torch.no_grad():
+            inspect.unwrap(type(twin).step)(twin)  # no hook may take this for a training's step
+    except Exception:
+        return False
+    return True

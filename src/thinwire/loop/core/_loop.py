@@ -282,7 +282,9 @@ class Loop:
         note_origin(self.model, {})
         if self.comm.rank == 0:
             for _ in range(self.method.servers(self.comm.size)):
-                self.body.served.append(ServedBody(self.flat, self._plan, self.optimizer))
+                self.body.served.append(
+                    ServedBody(self.flat, self._plan, self.optimizer, self.method)
+                )
         if self.is_settled:
             self._start_servers()
         if self.comm.size > 1 and self.method.steps_together and not self.method.paced:
