@@ -404,6 +404,24 @@ def test_a_trainer_takes_batches_on_demand_and_resumes(method, slow, tmp_path, m
         assert all_gathered(weights(trainer.model)) == [weights(trainer.model)] * 2
 
 
+def test_a_trainer_on_demand_has_one_order_and_stores_plain_arguments(tmp_path, monkeypatch):
+    """The sampler draws from torch's generator, as the model does, and one rank more often."""
+    from transformers.trainer_pt_utils import LengthGroupedSampler
+
+    def draw(*_):
+        torch.rand(1 + tw.rank())
+
+    trainer = trainer_for("adsp", tmp_path, max_steps=3 * STEPS, eval_strategy="no")
+    sampler = LengthGroupedSampler(BATCH, lengths=[1] * len(ROWS))
+    monkeypatch.setattr(trainer, "_get_train_sampler", lambda *_: sampler)
+    trainer.model.register_forward_hook(draw)
+    trainer.train()
+    seen = itertools.chain(*all_gathered(trainer.model.seen))
+    assert sorted(seen) == sorted(3 * X[:, 0].tolist())
+    stored = Path(trainer.args.output_dir, f"checkpoint-{SAVED_AT}/training_args.bin")
+    assert b"thinwire." not in stored.read_bytes()
+
+
 FORKING = multiprocessing.get_context("fork")
 
 

@@ -5,9 +5,12 @@ speeds are given, and not measured.
 """
 
 import contextlib
+import gc
 import io
 import itertools
+import pickle
 import random
+import re
 import time
 import warnings
 from types import SimpleNamespace
@@ -16,13 +19,14 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.optim import lr_scheduler as lr
 from torch.utils.data import DataLoader, DistributedSampler
 
 import thinwire as tw
 from thinwire.loop.auto import _links
 from thinwire.loop.core._timing import StepTimer
 from thinwire.loop.dealing._on_demand import Desk, Request
-from thinwire.loop.dealing._source import why_line_counts
+from thinwire.loop.dealing._source import LoopCheck
 from thinwire.loop.interface import DealtLoaders
 
 
@@ -37,13 +41,14 @@ def gathered(value):
 
 
 @contextlib.contextmanager
-def script(method="ashl", rows=120, fast=0, **loading):
-    """A script's objects, under what `thinwire run` adds. Afterwards `told` has rank 0's words."""
+def script(method="ashl", rows=120, fast=0, checks=False, spread=0.0, **loading):
+    """A script's objects, under what `thinwire run` adds. Afterwards `told` has rank 0's words.
+    Without `checks`, its counts are as if hidden in a library."""
     rank, answer = dist.get_rank(), Desk.answer
     torch.manual_seed(0)
     data = range(rows * dist.get_world_size())
     s = SimpleNamespace(layer=nn.Embedding(len(data), 1), seen=[], steps=0)
-    nn.init.zeros_(s.layer.weight)
+    nn.init.normal_(s.layer.weight, std=spread)
     model = nn.parallel.DistributedDataParallel(s.layer)
     s.optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     s.loader = DataLoader(data, sampler=DistributedSampler(data), **loading)
@@ -73,6 +78,8 @@ def script(method="ashl", rows=120, fast=0, **loading):
         monkeypatch.setattr(Desk, "answer", with_given_speed)
         monkeypatch.setattr(_links, "time_all_reduce", lambda *_: (0.0, 0.1))
         monkeypatch.setattr(StepTimer, "_busy", lambda _: next(clock))
+        if not checks:
+            monkeypatch.setattr(LoopCheck, "_with_remedy", lambda *_: "")
         yield s
         saved = s.layer.state_dict()["weight"].clone() if rank == 0 else None
     words = printed.getvalue() + "".join(str(warning.message) for warning in caught)
@@ -99,7 +106,7 @@ def stall(s, file, slow, at, until):
 
 
 @on_hosts
-@pytest.mark.parametrize(("method", "slow"), [("adsp", 1), (COARSE, 0), (BY_SPEED, 1)])
+@pytest.mark.parametrize(("method", "slow"), [("adsp", 1), (COARSE, 0), (FINE, 1), (BY_SPEED, 1)])
 def test_a_rank_takes_over_the_batches_of_one_that_stalls(method, slow, tmp_path):
     with script(method, fast=1 - slow) as s:
         for batch in s.loader:
@@ -199,7 +206,8 @@ def test_epochs_accumulation_and_the_schedule_are_those_of_ddp(loading, method, 
             fast, slow = gathered(s.seen)
             assert sorted(fast + slow) == list(range(122))
             assert epoch or len(fast) >= 80
-            assert (len(s.loader), schedule.last_epoch) == (len(s.seen), 31 * (epoch + 1))
+            assert (len(s.loader), schedule.last_epoch) == (61, 31 * (epoch + 1))
+            assert len(s.seen) / len(s.loader) == len(s.seen) / len(s.loader.sampler) == 1
             if dist.get_rank() == 0:  # a pass that only evaluates is this rank's own
                 assert [int(batch) for batch in s.loader] == list(s.loader.sampler)
     assert "never began" not in s.told
@@ -224,6 +232,21 @@ def with_a_last_step(s):
             break
 
 
+def with_a_rate_after_its_scheduler(s):
+    schedule = torch.optim.lr_scheduler.LinearLR(s.optimizer)
+    for batch in s.loader:
+        s.train(batch)
+        schedule.step()
+        s.optimizer.param_groups[0]["lr"] *= 0.9
+
+
+def with_batches_out_of_order(s):
+    options = {"num_workers": 2, "in_order": False, "multiprocessing_context": "fork"}
+    for batch in DataLoader(s.loader.dataset, sampler=s.loader.sampler, **options):
+        s.train(batch)
+    s.seen.sort(key=list(s.loader.sampler).index)
+
+
 def without_a_loader(s):
     for index in s.loader.sampler:
         s.train(torch.tensor([index]))
@@ -241,6 +264,8 @@ def with_its_own_seed(s):
     [
         ("with_a_collective", "collective"),
         ("with_its_own_rate", "learning rate"),
+        ("with_a_rate_after_its_scheduler", "learning rate"),
+        ("with_batches_out_of_order", "in_order=False"),
         ("with_a_last_step", "can stop before"),
         ("without_a_loader", "DistributedSampler"),
         ("with_its_own_seed", "loaders differ"),
@@ -278,7 +303,22 @@ def test_a_rate_that_is_set_by_hand_later_is_warned_of(method):
         for batch in s.loader:
             s.train(batch)
             s.optimizer.param_groups[0]["lr"] = 0.1 if s.steps < 20 else 0.01
-    assert "learning rates differ" in s.told
+    assert "sets the learning rate inside an epoch" in s.told
+
+
+@on_hosts
+def test_after_such_a_rate_the_next_epoch_is_ddps():
+    with script("adsp", rows=40) as s:
+        schedule = torch.optim.lr_scheduler.LambdaLR(s.optimizer, lambda step: 1 - step / 99)
+        for _ in range(2):
+            s.seen, rates = [], []
+            for batch in s.loader:
+                rates.append(s.optimizer.param_groups[0]["lr"])
+                s.train(batch)
+                schedule.step()
+                s.optimizer.param_groups[0]["lr"] /= 2 if s.steps > 9 else 1
+    assert s.seen == list(s.loader.sampler)
+    assert rates[1:] == pytest.approx([0.05 * (1 - step / 99) for step in range(41, 80)])
 
 
 @on_hosts
@@ -312,13 +352,17 @@ def plainly(s):
     [
         ("with_a_collective", "collective"),
         ("with_its_own_rate", "learning rate"),
-        ("with_a_checkpoint", "its own count of steps in line"),
+        ("with_a_checkpoint", "depends on a count"),
         ("with_its_own_seed", "loaders differ"),
         ("plainly", ""),
     ],
 )
 def test_auto_keeps_equal_steps_where_the_script_or_the_user_needs_them(loop, reason):
-    with script(AUTO if reason else tw.methods.Auto(steps=5000, pace="equal"), rows=40) as s:
+    with script(
+        AUTO if reason else tw.methods.Auto(steps=5000, pace="equal"),
+        40,
+        checks=loop == "with_a_checkpoint",
+    ) as s:
         globals()[loop](s)
     assert reason in s.told
     assert s.seen == list(s.loader.sampler)
@@ -345,37 +389,114 @@ def test_steps_that_one_rank_skips_hold_nobody_up(method):
     assert s.saved.isfinite().all()
 
 
-@pytest.mark.parametrize(
-    ("body", "counts"),
-    [
-        ("if i % 9 == 0: print(i, loss.item()); total = 0\n  total += score(x)", False),
-        ("if (i + 1) % 4 == 0: scaler.step(optimizer); optimizer.zero_grad()", False),
-        ("self.steps += 1; writer.add_scalar('loss', loss, self.steps)", False),
-        ("if i % 9 == 0: evaluate()", True),
-        ("n += 1; maybe_save(n)", True),
-        ("y = next(unlabelled)", True),
-        ("loss = f(x) + i / 9 * g(x); loss.backward()", True),
-        ("if i == 99: group['lr'] /= 10", True),
-        ("n += 1\n if n > 99: break", True),
-    ],
-)
-def test_auto_follows_a_loops_count_through_its_source(body, counts):
-    source = f"for e in E:\n bar = tqdm(enumerate(loader))\n for i, x in bar:\n  {body}"
-    assert bool(why_line_counts(source, 3, is_strict=True)) == counts
-    assert not why_line_counts(source, 3)
+@on_hosts
+@pytest.mark.parametrize("method", ["adsp", BY_SPEED, FINE])
+def test_rank_0_may_save_or_evaluate_in_any_step(method, tmp_path, monkeypatch):
+    """The other rank waits at a meeting whenever it can. Giving it up would take for ever."""
+    monkeypatch.setattr("thinwire.loop.shared._mean._PATIENCE", 999.0)
+    for first in range(3):  # a use of the model after every step gets no mean
+        with script(method, rows=12, fast=1) as s:
+            for _ in range(2):
+                for batch in s.loader:
+                    s.train(batch)
+                    s.optimizer.param_groups[0]["lr"] /= 2 if first == 2 else 1
+                    if dist.get_rank() == 0 and s.steps % 2 == first % 2:
+                        time.sleep(0.02)
+                        torch.save(s.layer.state_dict(), "now.pt")
+        assert sorted(itertools.chain(*gathered(s.seen))) == sorted(2 * [*range(24)])
+        assert s.saved.all()
 
 
-@pytest.mark.parametrize(
-    ("source", "line", "counts"),
-    [
-        ("for e in E:\n for x in tqdm(\n  loader): f(x)\n if stop: break", 2, False),
-        ("for x in loader:\n for p in x: break\n def closure(): return 1", 1, False),
-        ("def f():\n for x in loader:\n  for p in x: return", 2, True),
-        ("for x in itertools.islice(loader, 9): f(x)", 1, True),
-        ("while step < 9:\n for x in loader: step += 1", 2, True),
-        ("for step in steps:\n x = next(batches)", 2, True),
-        ("for x in", 1, True),
-    ],
-)
-def test_a_loop_that_counts_its_steps_is_known_by_its_source(source, line, counts):
-    assert bool(why_line_counts(source, line)) == counts
+SCHEDULERS = {
+    "ChainedScheduler": lambda o: lr.ChainedScheduler([lr.LinearLR(o), lr.ExponentialLR(o, 0.9)]),
+    "ConstantLR": lambda o: lr.ConstantLR(o, total_iters=9),
+    "CosineAnnealingLR": lambda o: lr.CosineAnnealingLR(o, 40),
+    "CosineAnnealingWarmRestarts": lambda o: lr.CosineAnnealingWarmRestarts(o, 7, 2),
+    "CyclicLR": lambda o: lr.CyclicLR(o, 0.01, 0.1, 7),
+    "ExponentialLR": lambda o: lr.ExponentialLR(o, 0.9),
+    "LambdaLR": lambda o: lr.LambdaLR(o, lambda step: 1 / (1 + step)),
+    "LinearLR": lambda o: lr.LinearLR(o, total_iters=19),
+    "MultiStepLR": lambda o: lr.MultiStepLR(o, [9, 29]),
+    "MultiplicativeLR": lambda o: lr.MultiplicativeLR(o, lambda _: 0.9),
+    "OneCycleLR": lambda o: lr.OneCycleLR(o, 0.1, 40),
+    "PolynomialLR": lambda o: lr.PolynomialLR(o, 40),
+    "ReduceLROnPlateau": lambda o: lr.ReduceLROnPlateau(o, patience=9),
+    "SequentialLR": lambda o: lr.SequentialLR(o, [lr.LinearLR(o), lr.StepLR(o, 9)], [9]),
+    "StepLR": lambda o: lr.StepLR(o, 9),
+    "SWALR": lambda o: torch.optim.swa_utils.SWALR(o, 0.01, 19),
+}
+
+
+@on_hosts
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["ashl", "adsp", AUTO, "continuous"])
+def test_each_scheduler_of_torch_gives_ddps_rates_and_stores_nothing_of_thinwire(method):
+    for name, make in SCHEDULERS.items():
+        arguments = [1.0] if name == "ReduceLROnPlateau" else []
+        plain = torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=0.1)
+        schedule, due = make(plain), []
+        for _ in range(40):
+            due.append(plain.param_groups[0]["lr"])
+            plain.step()
+            schedule.step(*arguments)
+        with script(method, rows=20) as s:
+            schedule = make(s.optimizer)
+            rows = {x: i for own in gathered(list(s.loader.sampler)) for i, x in enumerate(own)}
+            for first in (0, 20):
+                for batch in s.loader:
+                    rate = s.optimizer.param_groups[0]["lr"]
+                    assert rate == pytest.approx(due[first + rows[int(batch)]]), name
+                    s.train(batch)
+                    schedule.step(*arguments)
+                    assert b"thinwire" not in pickle.dumps(schedule.state_dict())
+        assert "assigns the loader's batches by speed" in s.told, name
+
+
+@on_hosts
+@pytest.mark.parametrize("method", ["ashl", AUTO])
+@pytest.mark.parametrize("kind", ["a model on rank 0", "tensors", "a checkpoint"])
+def test_a_moving_average_keeps_the_steps_equal(kind, method, monkeypatch):
+    monkeypatch.setattr(LoopCheck, "_read", lambda *_: "")
+    with script(method, rows=30, checks=True, spread=1.0) as s:
+        kept = {"weight": s.layer.weight.detach().clone()}
+        if kind == "a model on rank 0" and dist.get_rank() == 0:
+            kept = torch.optim.swa_utils.AveragedModel(s.layer)  # which is updated only later
+        for batch in s.loader:
+            s.train(batch)
+            if kind == "tensors":
+                kept["weight"] = 0.99 * kept["weight"] + 0.01 * s.layer.weight.data
+    assert ("assigns the loader's batches" in s.told) == (kind == "a checkpoint")
+    assert ("moving average of the weights, in `kept`" in s.told) == (kind != "a checkpoint")
+
+
+@on_hosts
+@pytest.mark.parametrize("method", ["ashl", "adsp", "continuous"])
+def test_the_line_names_the_place_and_the_setting_that_overrules_it(method):
+    with script(method, rows=40, checks=True) as s:
+        with_a_count(s)
+    # The check reads this whole file, so the place may lie in another test.
+    (line,) = re.findall(r".*test_dealing.py:\d+ depends on a count.*", s.told)
+    assert s.seen == list(s.loader.sampler)
+    settings = eval(f"dict({re.search(r'[(](method=.*) overrules that', line)[1]})")
+    kind = tw.methods.METHODS[settings.pop("method")]
+    with script(kind(**settings), rows=40, checks=True) as s:
+        with_a_count(s)
+    assert "assigns the loader's batches by speed" in s.told
+
+
+def with_a_count(s):
+    for step, batch in enumerate(s.loader):
+        s.train(batch)
+        if step == 30:
+            gc.collect(0)
+
+
+@on_hosts
+def test_each_epoch_has_the_loaders_present_settings():
+    with script("adsp", rows=20) as s:
+        for epoch in range(3):
+            s.loader.collate_fn = lambda samples, mark=epoch: (torch.tensor(samples), mark)
+            for batch, mark in s.loader:
+                assert mark == epoch
+                s.train(batch)
+    assert "assigns the loader's batches by speed" in s.told

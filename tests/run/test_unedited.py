@@ -186,7 +186,7 @@ net.register_forward_hook(lambda *_: print("BATCH", file=sys.stderr, flush=True)
 @pytest.mark.parametrize(
     ("script", "method", "reason", "steps_before"),
     [
-        pytest.param(ACCELERATE, "ashl", "the loop doesn't read a plain", 5, id="accelerate"),
+        pytest.param(ACCELERATE, "ashl", "the loop doesn't take its", 5, id="accelerate"),
         pytest.param(LIGHTNING, "adsp", "Lightning counts the batches", 0, id="lightning"),
     ],
 )

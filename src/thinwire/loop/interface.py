@@ -13,7 +13,7 @@ from thinwire.loop.core._model_hooks import add_forward_pre_hook
 from thinwire.loop.core._optimizer import OptimizerPatch, optimized
 from thinwire.loop.core._refuse import Unsuited
 from thinwire.loop.core._running import at_exit, running
-from thinwire.loop.core._schedulers import schedule_length
+from thinwire.loop.core._schedulers import route_steps, schedule_length, steps_of
 from thinwire.loop.data._checks import (
     OWN_DATA,
     UnequalDataWarning,
@@ -25,7 +25,7 @@ from thinwire.loop.data._reader import Reader, batch_indices
 from thinwire.loop.data._schedule import Schedule, schedule_watchers, tell_schedule
 from thinwire.loop.ddp import HookSettings, open_hook
 from thinwire.loop.dealing._by_rounds import ByRounds
-from thinwire.loop.dealing._dealer import Dealer
+from thinwire.loop.dealing._dealer import Dealer, order_digest
 from thinwire.loop.dealing._loaders import DealtLoaders
 from thinwire.loop.dealing._on_demand import OnDemand
 from thinwire.loop.dealing._peers import Peers
@@ -117,6 +117,7 @@ __all__ = [
     "open_hooks",
     "optimized",
     "optimizers_of",
+    "order_digest",
     "order_generators",
     "part_name",
     "read_parts",
@@ -124,7 +125,9 @@ __all__ = [
     "refresh_scaled_steps",
     "release_frozen",
     "running",
+    "route_steps",
     "schedule_length",
+    "steps_of",
     "schedule_watchers",
     "schedulers_of",
     "sharded_loaders",

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from thinwire._base.patching import substitute
+from thinwire._base.patching import substitute, unpatched
 from thinwire._process_groups import watch_process_groups
 from thinwire.errors import InputError
 from thinwire.integrations.transformers import _checkpoints as checkpoints
@@ -265,6 +265,7 @@ def _enabled(trainer: Any) -> bool:
 def _save(trainer: Any, save: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Honour `save_on_each_node`. Some versions of `save_pretrained` write on rank 0 only."""
     with contextlib.ExitStack() as undo:
+        undo.enter_context(unpatched(trainer.args))  # they are stored beside the model
         for module in trainer.model.modules() if trainer.args.save_on_each_node else ():
             if hasattr(type(module), "should_save_on_this_rank"):
                 target = "transformers.PreTrainedModel.should_save_on_this_rank"

@@ -22,7 +22,7 @@ from thinwire._base.patching import substitute
 from thinwire._base.torch_internals import STEP_SCHEDULED
 from thinwire.errors import InputError
 from thinwire.integrations.transformers._internals import steps_per_epoch, wrap, wrap_step
-from thinwire.loop.interface import ByRounds, Dealer, LoopHook, OnDemand, Pacer, Peers
+from thinwire.loop.interface import ByRounds, Dealer, LoopHook, OnDemand, Pacer, Peers, order_digest
 
 
 def pacing_hint(loader: Any) -> str:
@@ -154,8 +154,20 @@ class PacedTrainer:
         if loader.rng_types is not None:
             synchronize_rng_states(loader.rng_types, loader.synchronized_generator)
         iter(self._sampler)
+        self._agree_on_order()
         self._dealer.end_epoch()
         self._stretch_end = 0
+
+    def _agree_on_order(self) -> None:
+        """Take rank 0's order. A sampler may draw from a generator that the model uses too, and the
+        ranks have taken different numbers of steps. All ranks call. Blocks."""
+        control, batches = self._loop.control, self._sampler.indices
+        if self._peers is not None:
+            self._peers.step_away()
+        with self._loop.aside():
+            if len(set(control.share(order_digest(batches), "digest of the order"))) > 1:
+                own = None if self._loop.comm.rank else batches
+                self._sampler.indices = control.share(own, "order")[0]
 
     def _train(self, backward: Any, model: Any, *_: Any, **__: Any) -> torch.Tensor:
         """In the Trainer's last pass of a step, train on this rank's share of all batches."""

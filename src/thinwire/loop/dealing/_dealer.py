@@ -7,7 +7,10 @@ comes once.
 
 from __future__ import annotations
 
+import zlib
+from array import array
 from collections.abc import Iterator, Sequence
+from itertools import chain
 from typing import Any
 
 from thinwire.loop.dealing._queue import BatchQueue
@@ -19,21 +22,22 @@ class Dealer:
     Attributes:
         order: the indices of each batch of the epoch, row after row.
         num_rows: the batches that a rank would get under DDP.
+        num_taken: the samples of all batches that have been taken.
     """
 
     def __init__(self, loader: Any, rank: int, size: int):
         self.order: Sequence[list[int]] = ()
         self.num_rows = len(loader)
+        self.num_taken = 0
         self._rank = rank
         self._size = size
-        self._persistent = loader.persistent_workers
-        self._prefetched = loader.num_workers * (loader.prefetch_factor or 0)
+        self._loader = loader
         self._queue = BatchQueue(loader)
         self._first_number = 0  # the queue needs numbers that rise through the epochs
 
     def read_ahead(self, passes: int) -> int:
         """The steps of so many batches that the loader's workers load ahead."""
-        return -(-self._prefetched // passes)
+        return -(-self._loader.num_workers * (self._loader.prefetch_factor or 0) // passes)
 
     def request(self, row: int, passes: int, step: int) -> None:
         """Have the batches loaded of one of the steps that are numbered from `row` on."""
@@ -45,6 +49,7 @@ class Dealer:
         """The batches of one step. Blocks until each is loaded."""
         for number, indices in self._cell(row, passes, column).items():
             self._queue.request(number, indices)  # a second pass may have cancelled the request
+            self.num_taken += len(indices)
             yield self._queue.take(number)
 
     def take_own(self, rows: range) -> Iterator[Any]:
@@ -63,7 +68,7 @@ class Dealer:
     def end_epoch(self) -> None:
         """End the loader's workers, unless they are persistent."""
         self.cancel()
-        if not self._persistent:
+        if not (self._loader.persistent_workers and self._loader.num_workers):
             self.close()
 
     def close(self) -> None:
@@ -76,3 +81,8 @@ class Dealer:
         # Accelerate fills an epoch's last row up from its beginning, too.
         places = ((row * self._size + column) % len(self.order) for row in rows)
         return dict(enumerate((self.order[place] for place in places), number))
+
+
+def order_digest(order: Sequence[list[int]]) -> str:
+    """Tells the orders of two ranks' batches apart."""
+    return f"{zlib.crc32(array('q', chain.from_iterable(order))):08x}"

@@ -12,26 +12,26 @@ very first step, and a rank waits for what the others have seen since only if it
 
 from __future__ import annotations
 
+import contextlib
 import copy
-import zlib
-from array import array
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from functools import partial
-from itertools import chain
 from typing import Any, NamedTuple
 
 from torch.utils.data import BatchSampler
 
 from thinwire._base.observing import tell
 from thinwire.loop.core._settings import same_setting
-from thinwire.loop.dealing._dealer import Dealer
+from thinwire.loop.dealing._dealer import Dealer, order_digest
 from thinwire.loop.dealing._schedule import Schedule
+from thinwire.loop.dealing._source import loop_place
 from thinwire.loop.dealing._training import WATCHED, Training
 from thinwire.tasks.fingerprint import data_difference, data_fingerprint
 
 COLLECTIVE = "the loop waits for all ranks in a collective of torch.distributed"
 IRREGULAR = "the steps take unequal numbers of batches, or read ahead"
-_OWN_RATES = "the ranks' learning rates differ, since the script sets them by its own count"
+_OWN_RATES = "sets the learning rate inside an epoch, and not only by a scheduler of torch"
+_OTHER_RATES = "the ranks' learning rates differ, since the script sets them by its own count"
 
 
 class Report(NamedTuple):
@@ -55,19 +55,22 @@ class Epochs:
 
     Attributes:
         length: how many batches this rank gets in the pass; exact from its last step on.
+        num_samples: how many samples it has got in a pass that was dealt; None in another.
         has_dealt: whether a pass has been dealt.
     """
 
     def __init__(self, training: Training, loader: Any, passes: int):
         self.loader = loader
         self.length = len(loader)
+        self.num_samples: int | None = None
         self.has_dealt = False
         self._training = training
         self._loop = training.loops[0]
         self._comm = comm = self._loop.comm
         self._passes = passes
         self._given = self._collectives = 0
-        self._is_watched = False
+        self._is_watched = self._has_watched_rates = False
+        self._place = self._telling = ""
         self._schedule = Schedule(training.loops)
         self.dealer = Dealer(loader, comm.rank, comm.size)
         self._to_compare: dict[str, str] = {}  # at the end of the pass
@@ -84,6 +87,11 @@ class Epochs:
         """
         training, obstacle = self._training, ""
         self._given, self._collectives = given, entered
+        self._place, self._telling = loop_place(), ""
+        if not self._late_obstacle():  # which spares reading the source
+            self._telling = training.check.why_it_tells(self.loader)
+        if self._late_obstacle():  # the meeting may come after the line that says why
+            training.set_obstacle(self._late_obstacle())
         if not (yield from self._wait_for_method(own)):
             return
         if not self._is_watched:
@@ -97,10 +105,15 @@ class Epochs:
             name = type(self._loop.method).__name__
             tell(f"{name} assigns the loader's batches by speed; each still comes once an epoch")
         self.has_dealt = training.has_dealt = training.busy = True
+        size, taken = self._comm.size, self.dealer.num_taken
+        first_batches = self.dealer.order[self._comm.rank : self._given * size : size]
+        # Holding the schedulers back would upset rates that the script sets itself.
+        count = 0 if training.has_own_rates else (self.dealer.num_rows - row) // self._passes
         try:
             yield from self._own(range(self._given, row))
-            yield from self._deal(row, (self.dealer.num_rows - row) // self._passes)
+            yield from self._deal(max(row, self._given) if not count else row, count)
             self.length = self._given
+            self.num_samples = sum(map(len, first_batches)) + self.dealer.num_taken - taken
         except GeneratorExit:
             self._give_up()
             raise
@@ -116,7 +129,8 @@ class Epochs:
             is_regular = training.attempts == first + count // self._passes
             is_regular |= self._given == self.length  # an epoch's last step may have fewer batches
             obstacle = self._late_obstacle() or ("" if is_regular else IRREGULAR)
-            if count == WATCHED * self._passes:
+            if count == WATCHED * self._passes and not self._has_watched_rates:
+                self._has_watched_rates = True
                 obstacle = obstacle or self._watched_obstacle()
             if obstacle:
                 training.refuse(obstacle)
@@ -126,7 +140,8 @@ class Epochs:
                 return False
             count += 1
             self._given += 1
-            yield batch
+            with contextlib.nullcontext() if self._has_watched_rates else self._schedule.watching():
+                yield batch
         return self._is_watched or self.length - self._given > WATCHED * self._passes
 
     def _watch(self, own: Iterator[Any]) -> Generator[Any, None, str]:
@@ -136,16 +151,15 @@ class Epochs:
         regular = self._is_watched = True
         for count, batch in zip(range(1, WATCHED * self._passes + 1), own, strict=False):
             self._given += 1
-            yield batch
+            with self._schedule.watching():
+                yield batch
             regular &= training.attempts == first + count // self._passes
         return self._watched_obstacle() or ("" if regular else IRREGULAR)
 
     def _watched_obstacle(self) -> str:
-        if not self._schedule.explains_rates():
-            return "the script sets the learning rate by its own count of steps"
         if len({loop.steps + loop.decisions.skipped for loop in self._training.loops}) > 1:
             return "the optimizers don't step together"
-        return ""
+        return self._late_obstacle() or self._training.check.why_it_averages()
 
     def _read_data(self) -> dict[str, str]:
         """Learn the order of the pass. Returns what must be equal on all ranks."""
@@ -154,13 +168,15 @@ class Epochs:
             self.dealer.order = order_of(self.loader)
             self.length = self.dealer.num_rows = len(self.loader)
             data = data_fingerprint(self.loader.dataset)
-        data["order"] = f"{zlib.crc32(array('q', chain.from_iterable(self.dealer.order))):08x}"
+        data["order"] = order_digest(self.dealer.order)
         return data
 
     def _late_obstacle(self) -> str:
         if self._training.peers.collectives > self._collectives:
             return COLLECTIVE
-        return _OWN_RATES if self._schedule.is_by_own_count else ""
+        if self._schedule.is_by_own_count and not self._telling:
+            return f"the loop at {self._place} {_OWN_RATES}"
+        return self._telling
 
     def _own(self, rows: range) -> Iterator[Any]:
         self._given += len(rows)
@@ -216,7 +232,9 @@ class Epochs:
     def _meet(self) -> Generator[Any, None, list[Report]]:
         """The same, and act on any obstacle that they show."""
         training, reports = self._training, (yield from self._reports())
-        if obstacle := next(_obstacles(reports), ""):
+        obstacles = list(_obstacles(reports))
+        training.has_own_rates |= any(x.endswith((_OWN_RATES, _OTHER_RATES)) for x in obstacles)
+        if obstacle := next(iter(obstacles), ""):
             (training.stop_dealing if training.has_dealt else training.refuse)(obstacle)
         return reports
 
@@ -303,7 +321,7 @@ def _obstacles(reports: Sequence[Report]) -> Iterator[str]:
             yield f"the ranks' loaders differ ({difference})"
     rates = [report.rates for report in reports if report.rates is not None]
     if not all(same_setting(other, rates[0]) for other in rates):
-        yield _OWN_RATES
+        yield _OTHER_RATES
 
 
 def order_of(loader: Any) -> list[list[int]]:

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
 from torch.utils.data import BatchSampler, DistributedSampler
 
-from thinwire._base.patching import patch
+from thinwire._base.patching import patch, this_thread
 from thinwire.loop.core._running import running
 from thinwire.loop.data._loaders import is_plain
 from thinwire.loop.dealing._epoch import Epochs, order_of
-from thinwire.loop.dealing._source import why_loop_counts
+from thinwire.loop.dealing._old_checkpoints import load_without_stand_in
+from thinwire.loop.dealing._source import why_loop_stops
 from thinwire.loop.dealing._training import WATCHED, Training
 from thinwire.loop.hooks._base import AbstractHook
+from thinwire.loop.hooks._muted import LoopHook
 
 
 class DealtLoaders:
@@ -31,13 +34,16 @@ class DealtLoaders:
         self.undo = contextlib.ExitStack()
         self.undo.callback(patch("torch.utils.data.DataLoader.__iter__", self._iter))
         self.undo.callback(patch("torch.utils.data.DataLoader.__len__", self._len))
+        self.undo.callback(patch("torch.load", load_without_stand_in))
+        self._thread = this_thread()
+        self._samplers: set[type] = set()
 
     def follow(self, hook: AbstractHook) -> None:
         """Deal for this hook. Call it after each forward pass, which may have begun a new stage."""
         known = self._trainings.get(hook)
         is_new = known is None or known.loops is not hook.loops
-        if is_new and hook.loops and hook.comm.size > 1 and not hook.closed:
-            self._training = self._trainings[hook] = Training(hook.loops)
+        if is_new and isinstance(hook, LoopHook) and hook.sharing is not None and not hook.closed:
+            self._training = self._trainings[hook] = Training(hook)
             self._epochs = None
             hook.undo.callback(self._trainings.pop, hook)
             hook.undo.callback(lambda: self._epochs and self._epochs.dealer.close())
@@ -46,17 +52,34 @@ class DealtLoaders:
         last = self._epochs
         return last if last and last.has_dealt and last.loader is loader else None
 
-    def _len(self, plain: Callable[[Any], int], loader: Any) -> int:
-        """Scripts divide their summed losses by it, and look for the last batch."""
-        last = self._last_of(loader)
-        return plain(loader) if last is None else last.length
+    def _len(self, plain: Callable[[Any], int], asked: Any) -> int:
+        """DDP's length, except in the lines that take a mean or look for the last batch."""
+        last, training = self._epochs, self._training
+        if last is None or training is None or not last.has_dealt:
+            return plain(asked)
+        frame = sys._getframe(1)
+        while frame.f_back and frame.f_globals.get("__name__", "").startswith("thinwire."):
+            frame = frame.f_back
+        if (frame.f_code.co_filename, frame.f_lineno) in training.check.own_lengths:
+            if asked is last.loader or asked is last.loader.batch_sampler:
+                return last.length
+            if asked is last.loader.batch_sampler.sampler and last.num_samples is not None:
+                return last.num_samples
+        return plain(asked)
+
+    def _watch_lengths(self, batches: BatchSampler) -> None:
+        """No sooner, since unequal batches must see who asks for a sampler's length."""
+        for kind in {type(batches), type(batches.sampler)} - self._samplers:
+            self._samplers.add(kind)
+            target = "torch.utils.data.DistributedSampler.__len__"
+            self.undo.callback(patch(target, self._len, on=kind))
 
     def _iter(self, plain: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
         training = self._training
         if not _is_divided(loader) or (training and training.busy):
             return plain(loader)
         if last := self._last_of(loader):
-            last.length = len(loader.batch_sampler)
+            last.length, last.num_samples = len(loader.batch_sampler), None
         if last and training and not (training.refused or training.loops[0].closed):
             own = _by_dealer(last)
         else:
@@ -73,16 +96,38 @@ class DealtLoaders:
             attempts, collectives = counts if training is before else (0, 0)
             if training is None or training.attempts == attempts:
                 continue
-            is_strict = training.loops[0].chooser is not None
-            if obstacle := why_loop_counts(is_strict) or _why_not(training, loader, given):
+            if obstacle := self._why_not(training, loader, given):
                 for known in self._trainings.values():
                     known.set_obstacle(obstacle)
             elif not (training.refused or training.busy):
                 if self._epochs is None or self._epochs.loader is not loader:
                     self._epochs = Epochs(training, loader, given)
                 yield from self._epochs.batches(own, given, collectives)
+                if self._epochs and self._epochs.has_dealt:
+                    self._watch_lengths(loader.batch_sampler)
             break
         yield from own
+
+    def _why_not(self, training: Training, loader: Any, passes: int) -> str:
+        """An obstacle that all ranks see."""
+        comm, sampler = training.loops[0].comm, loader.batch_sampler.sampler
+        if this_thread() != self._thread:
+            return "another thread reads the loader"
+        if reason := why_loop_stops():
+            return reason
+        if list(running) != training.loops:
+            return "the script trains several models"
+        if training.loops[0].has_unequal_batches and training.deals:
+            return "their batches have unequal sizes instead"
+        if (sampler.rank, sampler.num_replicas) != (comm.rank, comm.size):
+            return "the DistributedSampler doesn't divide the data among all ranks"
+        if loader.num_workers > 1 and not getattr(loader, "in_order", True):
+            return "the loader has in_order=False, so it is unknown which batches a rank has had"
+        if len(loader) <= (1 + WATCHED) * passes and not training.has_dealt:
+            # A resumed script may have skipped those batches.
+            few = f"an epoch has no more than {1 + WATCHED} steps"
+            return training.check.why_it_tells(loader) or few
+        return ""
 
 
 class _Pass:
@@ -117,16 +162,3 @@ def _is_divided(loader: Any) -> bool:
     if not is_plain(loader) or type(batches) is not BatchSampler:
         return False
     return type(batches.sampler).__iter__ is DistributedSampler.__iter__
-
-
-def _why_not(training: Training, loader: Any, passes: int) -> str:
-    comm, sampler = training.loops[0].comm, loader.batch_sampler.sampler
-    if list(running) != training.loops:
-        return "the script trains several models"
-    if training.loops[0].has_unequal_batches and training.deals:
-        return "their batches have unequal sizes instead"
-    if (sampler.rank, sampler.num_replicas) != (comm.rank, comm.size):
-        return "the DistributedSampler doesn't divide the data among all ranks"
-    if len(loader) <= (1 + WATCHED) * passes and not training.has_dealt:
-        return f"an epoch has no more than {1 + WATCHED} steps"
-    return ""

@@ -32,12 +32,19 @@ class Peers:
     Args:
         loops: of one model.
         meets: whether the ranks will wait for each other here. If not, only a server is told.
+        before_meeting: called before this rank waits at a meeting.
 
     Attributes:
         collectives: how many collectives of all ranks this rank's script has entered.
     """
 
-    def __init__(self, loops: list[Loop], meets: bool = True):
+    def __init__(
+        self,
+        loops: list[Loop],
+        meets: bool = True,
+        before_meeting: Callable[[], None] = lambda: None,
+    ):
+        self._before_meeting = before_meeting
         self._meets = meets
         self.collectives = 0
         self._loops = loops
@@ -72,6 +79,7 @@ class Peers:
             All ranks' values, or an empty list if a rank has left. None says that a rank waits in a
             collective which this one has yet to reach: go on in the script, and call again.
         """
+        self._before_meeting()
         for rank in self._notices:
             while not self._values[rank]:
                 if self._has_left or self._notices[rank].has_left:

@@ -24,13 +24,7 @@ class BatchQueue:
         self._waiting: deque[tuple[list[int], int]] = deque()
         self._loaded: dict[int | None, Any] = {}
         self._requested: set[int] = set()
-        self._reader = Reader(
-            loader,
-            dataset=_AllowingEmpty(loader.dataset),
-            collate_fn=functools.partial(_collate, loader.collate_fn),
-            persistent_workers=False,  # one pass lasts until `stop_workers`
-            in_order=True,
-        )
+        self._loader = loader
         self._batches: Iterator[Any] | None = None
 
     def request(self, number: int, indices: list[int]) -> None:
@@ -42,7 +36,7 @@ class BatchQueue:
     def take(self, number: int) -> Any:
         """Return a requested batch. Blocks until it is loaded."""
         if self._batches is None:
-            self._batches = self._reader.read(self._requests())
+            self._batches = self._reader().read(self._requests())
         while number not in self._loaded:
             batch, arrived = next(self._batches)
             self._loaded[arrived] = batch
@@ -61,6 +55,16 @@ class BatchQueue:
         self._batches = None
         for store in (self._waiting, self._loaded, self._requested):
             store.clear()
+
+    def _reader(self) -> Reader:
+        """With the loader's present settings, as new workers of its own would have them."""
+        return Reader(
+            self._loader,
+            dataset=_AllowingEmpty(self._loader.dataset),
+            collate_fn=functools.partial(_collate, self._loader.collate_fn),
+            persistent_workers=False,  # one pass lasts until `stop_workers`
+            in_order=True,
+        )
 
     def _requests(self) -> Iterator[tuple[list[int], int | None]]:
         while True:

@@ -7,13 +7,17 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
-from thinwire._base.patching import substitute
 from thinwire.loop.core._loop import Loop
+from thinwire.loop.core._schedulers import route_steps
 from thinwire.loop.core._settings import same_setting, settings_of
+from thinwire.loop.dealing._old_checkpoints import step_restored
 from thinwire.loop.pacing import schedulers_of
 
 _Calls = list[list[Callable[[], None]]]
 """The script's calls of each scheduler in one step."""
+
+_note = step_restored
+"""Checkpoints of 0.9.0 refer to this name."""
 
 
 class Schedule:
@@ -26,8 +30,7 @@ class Schedule:
     def __init__(self, loops: list[Loop]):
         self.is_by_own_count = False
         self._loops = loops
-        self._first_rates = self.rates()
-        self._began = [(scheduler, scheduler.last_epoch) for scheduler, _ in schedulers_of(loops)]
+        self._schedulers = [scheduler for scheduler, _ in schedulers_of(loops)]
         self._usual: _Calls | None = None
         self._last: _Calls = []
         self._steps = 0
@@ -36,22 +39,31 @@ class Schedule:
         """The learning rates of all parameter groups."""
         return [group.get("lr") for loop in self._loops for group in settings_of(loop.optimizer)]
 
-    def explains_rates(self) -> bool:
-        """Whether the schedulers explain how the rates have changed since this was made."""
-        has_moved = any(scheduler.last_epoch >= began + 1 for scheduler, began in self._began)
-        return has_moved or self.rates() == self._first_rates
+    @contextlib.contextmanager
+    def watching(self) -> Iterator[None]:
+        """Within, the script takes a batch as under DDP. Only its schedulers may change a rate."""
+        rates = self.rates()
+
+        def step(plain: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+            nonlocal rates
+            self.is_by_own_count |= not same_setting(rates, self.rates())
+            plain(*args, **kwargs)
+            rates = self.rates()
+
+        with contextlib.ExitStack() as undo:
+            for scheduler in self._schedulers:
+                undo.callback(route_steps(scheduler, step))
+            yield
+        self.is_by_own_count |= not same_setting(rates, self.rates())
 
     @contextlib.contextmanager
     def holding(self, count_updates: Callable[[], int]) -> Iterator[None]:
         """Within, the script takes one step. If it skips the update, it may skip the calls too."""
-        calls: _Calls = [[] for _ in self._began]
+        calls: _Calls = [[] for _ in self._schedulers]
         rates, updates = self.rates(), count_updates()
         with contextlib.ExitStack() as undo:
-            for (scheduler, _), own in zip(self._began, calls, strict=True):
-                note = partial(_note, own, scheduler.step)
-                undo.callback(
-                    substitute("torch.optim.lr_scheduler.LRScheduler.step", note, on=scheduler)
-                )
+            for scheduler, own in zip(self._schedulers, calls, strict=True):
+                undo.callback(route_steps(scheduler, partial(_hold, own)))
             yield
         self.is_by_own_count |= not same_setting(rates, self.rates())
         if count_updates() > updates or any(calls):
@@ -78,5 +90,5 @@ def _repeat(calls: _Calls, times: int) -> None:
             call()
 
 
-def _note(calls: list[Any], step: Any, *args: Any, **kwargs: Any) -> None:
+def _hold(calls: list[Any], step: Any, /, *args: Any, **kwargs: Any) -> None:
     calls.append(partial(step, *args, **kwargs))

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from thinwire._base.advice import method_words
 from thinwire._base.observing import tell
-from thinwire.loop.core._loop import Loop
 from thinwire.loop.dealing._on_demand import OnDemand
 from thinwire.loop.dealing._peers import Peers
+from thinwire.loop.dealing._source import LoopCheck
+from thinwire.loop.hooks._muted import LoopHook
 from thinwire.loop.launch import current_launch
 from thinwire.methods import Method
 
@@ -39,26 +40,33 @@ class Training:
 
     Attributes:
         on_demand: gives the steps.
+        check: says whether the loop could tell.
         obstacle: why nothing is dealt, as far as that is known.
         refused: whether no further pass is dealt.
         has_dealt: whether one has been.
+        has_own_rates: whether the script has turned out to set rates itself, on any rank.
         busy: whether one is being dealt.
         left_early: whether some rank has left a pass that was dealt.
         has_epochs: whether the loop runs through a loader whose batches could be dealt.
         updates: the first loop's steps on this rank that no GradScaler has skipped.
     """
 
-    def __init__(self, loops: list[Loop]):
+    def __init__(self, hook: LoopHook):
+        self.loops = loops = hook.loops
         first = loops[0]
-        self.loops = loops
         self.refused = self.has_dealt = self.busy = self.left_early = False
-        self.has_epochs = False
+        self.has_epochs = self.has_own_rates = False
         self.updates = 0
-        self.peers = Peers(loops)
+        assert hook.sharing is not None
+        self.peers = Peers(loops, before_meeting=hook.sharing.before_meeting)
+        self.check = LoopCheck(first, hook.asked)
         self.on_demand = OnDemand(loops)
         self._updates_before = 0
         self._has_warned = False
-        self.set_obstacle("the loop doesn't read a plain DataLoader with a DistributedSampler")
+        self.set_obstacle(
+            "the loop doesn't take its batches directly from a plain DataLoader with a "
+            "DistributedSampler"
+        )
         for loop in loops:
             loop.decisions.count_skipped_steps(loop.method)
         first.after_step.append(self._after_step)

@@ -342,6 +342,11 @@ class Sharing:
                 self._publish()
             service.collectives += 1
 
+    def before_meeting(self) -> None:
+        """thinwire is about to wait for the other ranks, of which one may be saving."""
+        if not self._inside_step:
+            self._publish()
+
     def after_barrier(self) -> None:
         """All ranks have passed a barrier, as scripts do before they save. Blocks."""
         if self.loop.method.traits.lockstep or inside_backward():
