@@ -1,8 +1,11 @@
 """The log is bounded, keeps secrets out, and neither needs nor disturbs anything."""
 
 import logging
+import os
 import re
+import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -11,6 +14,7 @@ from survived_errors import logs_in, pytest_runtest_call
 
 from thinwire._base import log
 from thinwire._base.log import file, quoting
+from thinwire._base.system import files
 from thinwire.errors import InputError
 
 pytestmark = pytest.mark.survives("planted")
@@ -152,3 +156,23 @@ def test_a_survived_error_fails_a_test_that_does_not_expect_it(request):
     log.survived("another step", KeyError(75))
     with pytest.raises(pytest.fail.Exception, match="another step has failed: KeyError: 75"):
         next(hook)
+
+
+def test_on_windows_a_record_waits_for_another_processes_append(tmp_path, monkeypatch):
+    path, calls = tmp_path / "log", []
+
+    def locking(descriptor, mode, _):
+        calls.append((mode, os.lseek(descriptor, 0, os.SEEK_CUR), b"first" in path.read_bytes()))
+        if len(calls) == 1:
+            raise PermissionError  # the other process has the lock
+
+    msvcrt = SimpleNamespace(locking=locking, LK_NBLCK="lock", LK_UNLCK="unlock")
+    monkeypatch.setitem(sys.modules, "msvcrt", msvcrt)
+    monkeypatch.setattr(files, "sys", SimpleNamespace(platform="win32"))
+    handler = file.LogFile(str(path))
+    for text in ("first", "second"):
+        handler.emit(logging.makeLogRecord({"msg": text, "levelno": logging.ERROR}))
+    byte = files._LOCKED_BYTE
+    assert calls[:3] == [("lock", byte, False), ("lock", byte, False), ("unlock", byte, True)]
+    assert [record.text for record in handler.news()] == ["first", "second"]
+    handler.close_file()

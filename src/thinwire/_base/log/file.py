@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from thinwire._base.system.files import state_folder
+from thinwire._base.system.files import appending, state_folder
 
 MAX_SIZE = 1_000_000
 MAX_FILES = 50
@@ -71,9 +71,10 @@ class LogFile(logging.Handler):
         text = "\n  ".join(map(_printable, text.splitlines()))
         moment = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(record.created))
         line = f"{moment}.{record.msecs:03.0f} {_NAMES[record.levelno]} {text}\n".encode()
-        if self._size() + len(line) > MAX_SIZE:
-            self._shorten()
-        self._file.write(line)
+        with appending(self._file.fileno()):
+            if self._size() + len(line) > MAX_SIZE:
+                self._shorten()
+            self._file.write(line)
 
     def news(self) -> list[Record]:
         """What any process has written since the last call. After a shortening, that is all."""

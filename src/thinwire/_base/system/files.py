@@ -80,6 +80,27 @@ def lock(descriptor: int, *, wait: bool = False) -> None:
         os.lseek(descriptor, position, os.SEEK_SET)
 
 
+@contextlib.contextmanager
+def appending(descriptor: int) -> Iterator[None]:
+    """Within, a write to a file that several processes append to overwrites none of theirs. Blocks.
+
+    On Windows an append is a seek and then a write, so the processes take turns.
+    """
+    if sys.platform != "win32":
+        yield
+        return
+    import msvcrt
+
+    with contextlib.suppress(OSError):  # a file system without locks
+        lock(descriptor, wait=True)
+    try:
+        yield
+    finally:
+        with contextlib.suppress(OSError):
+            os.lseek(descriptor, _LOCKED_BYTE, os.SEEK_SET)
+            msvcrt.locking(descriptor, msvcrt.LK_UNLCK, 1)
+
+
 def claim(path: Path) -> BinaryIO | None:
     """Make and lock a file, until it is closed or the process ends. None if another has it."""
     path.parent.mkdir(parents=True, exist_ok=True)
