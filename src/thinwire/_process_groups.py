@@ -39,6 +39,7 @@ class _State:
     watching: bool = False
     interface: str | None = None
     backend: str = ""
+    shown: str = ""
 
 
 _state = _State()
@@ -97,7 +98,8 @@ def _open_store(call: _Call, given: dict[str, Any]) -> Any:
 
 
 def _make_group(call: _Call, given: dict[str, Any]) -> Any:
-    from thinwire._backend.group import use_wire
+    from thinwire._backend.group import WireGroup, use_wire
+    from thinwire.wire.backend_choice import WIRE, resolved
     from thinwire.wire.process_group import agree
     from thinwire.wire.store import lasting_timeout
 
@@ -105,12 +107,18 @@ def _make_group(call: _Call, given: dict[str, Any]) -> Any:
         given["timeout"] = timeout
         given["store"].set_timeout(timeout)
     backend = str(given["backend"])
-    if not sys.modules["torch.distributed.distributed_c10d"].is_initialized():
+    c10d = sys.modules["torch.distributed.distributed_c10d"]
+    if not c10d.is_initialized():
         place = given["store"], given["group_rank"], given["group_size"]
         agreement = agree(*place, backend, _state.interface, _seconds(given["timeout"]))
         _state.backend = agreement.backend
+        _state.shown = agreement.shown
         if agreement.meeting is not None:
             use_wire(agreement.meeting)
     if _state.backend:  # later groups follow the default one
         given |= {"backend": _state.backend, "backend_options": None, "device_id": None}
-    return call()
+    group, store = call()
+    if isinstance(group, WireGroup) and _state.shown != WIRE:
+        # `get_backend` reads this table. Scripts import that function by name, so it isn't patched.
+        c10d._world.pg_map[group] = (_state.shown or resolved(backend), store)
+    return group, store

@@ -26,6 +26,7 @@ from thinwire._backend.connections import Connections
 from thinwire._backend.operations import REDUCTIONS, exchange, reduced
 from thinwire._backend.work import Program, Work
 from thinwire.errors import InputError
+from thinwire.wire._place import is_encrypted
 from thinwire.wire.backend_choice import WIRE, device_without_backend
 from thinwire.wire.base import Comm
 from thinwire.wire.packet import DTYPES
@@ -49,7 +50,11 @@ class UnsupportedError(InputError, NotImplementedError):
     """The backend lacks an operation. It is a `RuntimeError` too, as torch's own are."""
 
     def __init__(self, what: str):
-        super().__init__(f"thinwire's backend of torch.distributed doesn't support {what}")
+        advice = ". With --no-tls the script keeps gloo or NCCL, but is not encrypted"
+        super().__init__(
+            f"thinwire's backend of torch.distributed doesn't support {what}"
+            + (advice if is_encrypted() else "")
+        )
 
 
 def use_wire(meeting: Meeting) -> None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
+import ssl
 import struct
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -25,6 +26,7 @@ from thinwire._base.system.memory import installed_memory
 from thinwire._base.system.polling import WRITE
 from thinwire.errors import InputError
 from thinwire.units import format_size
+from thinwire.wire._encrypted import EncryptedSocket
 from thinwire.wire._loop import Loop
 from thinwire.wire._outbox import Outbox, Soon
 from thinwire.wire.base import Posted
@@ -46,6 +48,7 @@ SILENCE = "THINWIRE_SILENCE"
 _SILENCE = 15.0
 _CLOSED = "died: its connection closed"
 _SILENT = "no longer answers: its host or the link to it was lost"
+_ALTERED = "can no longer be heard: TLS has found that its data were altered on the way"
 _LARGEST = installed_memory()
 """Bytes of a message, at most: this machine's memory."""
 
@@ -139,6 +142,7 @@ class Channel:
     ):
         self.peer = peer
         self.sock = sock
+        self._calls: Any = EncryptedSocket if isinstance(sock, EncryptedSocket) else sockets
         self.open = True
         self.leaving = False
         self.acked = False
@@ -212,7 +216,7 @@ class Channel:
         taken = True
         while pieces and self.open:
             try:
-                sent = sockets.send_some(self.sock, pieces)
+                sent = self._calls.send_some(self.sock, pieces)
             except BlockingIOError:
                 taken = False
                 break
@@ -270,11 +274,14 @@ class Channel:
             try:
                 if self._todo:
                     room = sum(map(len, self._todo)) + _STAGE
-                    came = sockets.receive_some(self.sock, [*self._todo, self._view])
+                    came = self._calls.receive_some(self.sock, [*self._todo, self._view])
                 else:
                     room = _STAGE - self._end
                     came = self.sock.recv_into(self._view[self._end :] if self._end else self._view)
             except BlockingIOError:
+                return
+            except ssl.SSLError:
+                self._lost(self, _ALTERED)
                 return
             except OSError as error:
                 self._lost(self, _SILENT if error.errno in sockets.UNREACHABLE else _CLOSED)
@@ -309,7 +316,7 @@ class Channel:
         wake = min(due, _WAKE)
         if wake != self._wake:
             self._wake = wake
-            sockets.wake_at(self.sock, wake)
+            self._calls.wake_at(self.sock, wake)
 
     def _fill(self, came: int) -> int:
         """Count what has come into the awaited buffers; how much of it lies on the stage."""

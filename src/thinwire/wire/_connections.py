@@ -13,8 +13,9 @@ from functools import partial
 from thinwire.errors import RendezvousError
 from thinwire.wire._address import HOW_TO_CHOOSE, PORTS, dial
 from thinwire.wire._channel import tune
+from thinwire.wire._encrypted import EncryptedSocket
 from thinwire.wire._generation import Card, Notes
-from thinwire.wire._place import is_invited
+from thinwire.wire._place import is_encrypted, is_invited
 from thinwire.wire.handshake import admit, prove
 from thinwire.wire.store import NO_WAY
 
@@ -44,6 +45,7 @@ class Contact(Card, kw_only=True):
         settings: what must be equal.
         hosts: of a process that comes late: the host of each rank, as rank 0 knows them then.
         note: what it brings to a conference.
+        fingerprint: that of its certificate, if the run has TLS.
     """
 
     address: str
@@ -52,6 +54,7 @@ class Contact(Card, kw_only=True):
     settings: dict[str, str]
     hosts: tuple[str, ...] = ()
     note: bytes = b""
+    fingerprint: bytes = b""
 
 
 def connect_all(
@@ -146,6 +149,12 @@ def connect_all(
         raise
     finally:
         pool.shutdown(wait=False)
+    for caller, sock in sockets.items():
+        # Nothing between two ranks of a host reaches the network. A sign of life is one constant
+        # byte, which a helper process sends.
+        needs_tls = caller < size and contacts[caller].host != own.host
+        if isinstance(sock, EncryptedSocket) and not needs_tls:
+            sockets[caller] = sock.without_tls()
     messages = {caller: sock for caller, sock in sockets.items() if caller < size}
     return messages, {c - size: sock for c, sock in sockets.items() if c >= size}
 
@@ -168,6 +177,9 @@ def call(
             if where == (own.address, own.port):  # two containers may have one address
                 raise ConnectionError("that is this rank's own address")
             sock = failed.enter_context(dial(*where, own.address, min(left, dialling)))
+            if is_encrypted():
+                sock = failed.enter_context(EncryptedSocket(sock))
+                sock.call(contact.fingerprint, left + patience)
             prove(sock, contact.token, number + own.rank, left + patience)
             failed.pop_all()
     except OSError as error:
@@ -207,6 +219,13 @@ def _next_call(listener: socket.socket, timeout: float) -> socket.socket | None:
 
 
 def _admitted(sock: socket.socket, ticket: bytes) -> tuple[int, socket.socket] | None:
+    if is_encrypted():
+        sock = EncryptedSocket(sock)
+        try:
+            sock.answer(_PROVING)
+        except OSError:
+            sock.close()
+            return None
     number = admit(sock, ticket, _PROVING)
     if number is None:
         return None

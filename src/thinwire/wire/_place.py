@@ -93,6 +93,15 @@ def is_invited() -> bool:
     return "THINWIRE_HOSTS" in os.environ
 
 
+TLS = "THINWIRE_TLS"
+"""The variable by which those launchers tell their ranks to encrypt. It is 1 or empty."""
+
+
+def is_encrypted() -> bool:
+    """Whether this rank's connections to other hosts must have TLS."""
+    return os.environ.get(TLS) == "1"
+
+
 def outlasting_downloads(deadline: float) -> float:
     """The seconds for which a rank waits for one that hasn't come yet. The launchers of `run
     --hosts` notice a lost host, so there a late rank is only slow, and gets a day."""

@@ -13,6 +13,7 @@ import torch.distributed as dist
 from thinwire._base.devices import current_accelerator
 from thinwire._base.system.kind import system_name
 from thinwire.errors import InputError
+from thinwire.wire._place import is_encrypted
 
 __all__ = ["BACKEND", "WIRE", "Choice", "Offer", "choose", "device_without_backend", "own_offer"]
 
@@ -35,6 +36,7 @@ class Offer(msgspec.Struct, kw_only=True, frozen=True):
         device_has_backend: whether torch has a backend for that device.
         nccl: the version of NCCL; empty without NCCL.
         gloo: whether its torch has gloo.
+        tls: whether its launcher asks for encryption.
     """
 
     backend: str
@@ -44,6 +46,7 @@ class Offer(msgspec.Struct, kw_only=True, frozen=True):
     device_has_backend: bool = True
     nccl: str = ""
     gloo: bool = True
+    tls: bool = False
 
 
 class Choice(NamedTuple):
@@ -63,15 +66,18 @@ def own_offer(backend: str, across_hosts: bool = True) -> Offer:
     if setting not in _SETTINGS:
         raise InputError(f"{BACKEND} = {os.environ[BACKEND]!r}; valid: {', '.join(_SETTINGS)}")
     backend = resolved(backend)
+    # Asking for CUDA bars it in forked processes, so a script on one host's CPUs isn't asked.
+    # Windows doesn't fork.
+    may_ask = across_hosts or backend != "gloo" or system_name() == "Windows"
     return Offer(
         backend=backend,
         setting=setting,
         system=system_name(),
-        # Asking for CUDA bars it in forked processes, so a script on one host's CPUs isn't asked.
-        device=_device() if across_hosts or backend != "gloo" else device_without_backend(),
+        device=_device() if may_ask else device_without_backend(),
         device_has_backend=not device_without_backend(),
         nccl=_nccl_version() if "nccl" in backend else "",
         gloo=dist.is_gloo_available(),
+        tls=is_encrypted(),
     )
 
 
@@ -121,10 +127,34 @@ def choose(offers: Sequence[Offer], blocked: str = "") -> Choice:
             )
     to_gloo = _why_gloo(offers)
     if all(offer.setting != "torch" for offer in offers):
-        reason = _why_wire(offers, bool(to_gloo)) or blocked
+        reason = _why_wire(offers, bool(to_gloo)) or blocked or _why_not_usable(offers)
         if reason:
             return Choice(WIRE, reason)
     return Choice("gloo", to_gloo) if to_gloo else Choice()
+
+
+def shown_backend(offers: Sequence[Offer]) -> str:
+    """What `get_backend()` returns if the ranks take the wire; empty for the name that was given.
+
+    Scripts choose devices by that name, and some refuse any but "gloo" and "nccl". Where they have
+    always got one of these, they still do.
+    """
+    to_gloo = _why_gloo(offers)
+    is_asked_for = any(WIRE in (offer.setting, offer.backend) for offer in offers)
+    if is_asked_for or not _why_not_usable(offers):
+        return WIRE
+    return "gloo" if to_gloo else ""
+
+
+def _why_not_usable(offers: Sequence[Offer]) -> str:
+    """Why the ranks mustn't take gloo or NCCL, although these would connect; otherwise empty."""
+    for rank, offer in enumerate(offers):
+        # torch's build for Windows lacks gloo's code for CUDA, and crashes without a traceback.
+        if offer.system == "Windows" and offer.device:
+            return f"gloo can't use the GPU of rank {rank} on Windows"
+    if any(offer.tls for offer in offers):
+        return "gloo and NCCL can't encrypt. On a fast network that you trust, pass --no-tls"
+    return ""
 
 
 def _why_gloo(offers: Sequence[Offer]) -> str:

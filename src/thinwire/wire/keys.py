@@ -102,6 +102,15 @@ NO_SECRET = Keys("a job without a token")
 """Lets jobs with and without a token use one handshake."""
 
 
+def pinning_tls() -> ssl.SSLContext:
+    """For a caller that compares the certificate with a fingerprint itself, before it sends."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context
+
+
 def keys_from_environment() -> Keys | None:
     """The keys of THINWIRE_TOKEN or else THINWIRE_TOKEN_FILE; None if neither is set.
 

@@ -39,8 +39,17 @@ from thinwire.wire._address import (
     why_no_connection,
 )
 from thinwire.wire._connections import Contact
-from thinwire.wire._place import Place
-from thinwire.wire.backend_choice import WIRE, Choice, Offer, choose, own_offer, resolved
+from thinwire.wire._place import Place, is_invited
+from thinwire.wire.backend_choice import (
+    BACKEND,
+    WIRE,
+    Choice,
+    Offer,
+    choose,
+    own_offer,
+    resolved,
+    shown_backend,
+)
 from thinwire.wire.rendezvous import Meeting, Share, confer, meet_in
 from thinwire.wire.store import await_store
 
@@ -75,10 +84,12 @@ class Agreement:
     Args:
         backend: that all take in place of the one that they asked for; empty if they keep theirs.
         meeting: the connections for thinwire's backend, if they take that.
+        shown: what `get_backend()` then returns; empty for the backend that a group was given.
     """
 
     backend: str = ""
     meeting: Meeting | None = None
+    shown: str = WIRE
 
 
 def agree(
@@ -101,22 +112,32 @@ def agree(
     place = _place_in(store, rank, size)
     offer = own_offer(backend, across_hosts=place is not None)
     if not any(name in offer.backend for name in _REPLACEABLE):
+        if offer.tls:
+            tell(f"torch.distributed is not encrypted, because the script asks for {offer.backend}")
         return Agreement()
     if place is None:  # ranks of one host are alike, so each can decide for all
-        choice, speaks = choose([offer]), rank == 0
+        offers, choice, speaks = [offer], choose([offer]), rank == 0
+        if is_invited() and os.environ.get("GROUP_WORLD_SIZE") == "1":
+            _name_interface("127.0.0.1")  # gloo and NCCL accept any caller
         place = _place_at("127.0.0.1", 0, rank, size)
     else:
         note = msgspec.json.encode(offer)
-        choice, speaks = confer(store, place, interface, deadline, note, partial(_talk, rank))
+        talk = partial(_talk, rank)
+        offers, choice, speaks = confer(store, place, interface, deadline, note, talk)
         # gloo then reads all addresses in two round trips, where it takes three for each rank.
         os.environ.setdefault("GLOO_ENABLE_STORE_V2_API", "1")
     if speaks and choice.backend and size > 1:
         taken = "thinwire's own connections" if choice.backend == WIRE else choice.backend
         tell(f"torch.distributed runs on {taken}, because {choice.reason}")
     if choice.backend != WIRE:
+        if speaks and offer.tls:
+            tell(
+                f"torch.distributed is not encrypted, and its ports accept any caller, because "
+                f"{BACKEND}=torch asks for gloo or NCCL: use a trusted network or a VPN"
+            )
         return Agreement(backend=choice.backend)
     meeting = meet_in(store, place, interface, deadline) if size > 1 else Meeting()
-    return Agreement(backend=WIRE, meeting=meeting)
+    return Agreement(backend=WIRE, meeting=meeting, shown=shown_backend(offers))
 
 
 def _place_in(store: Any, rank: int, size: int) -> Place | None:
@@ -144,18 +165,18 @@ def _place_at(master: str, port: int, rank: int, size: int) -> Place:
     )
 
 
-def _talk(rank: int, cards: list[Contact], share: Share) -> tuple[Choice, bool]:
-    """The choice, and whether this is the first rank of its host."""
+def _talk(rank: int, cards: list[Contact], share: Share) -> tuple[list[Offer], Choice, bool]:
+    """All offers, the choice, and whether this is the first rank of its host."""
     offers = [msgspec.json.decode(card.note, type=Offer) for card in cards]
     choice, speaks = choose(offers), rank in _first_ranks(cards)
     if choice.backend == WIRE:
-        return choice, speaks
+        return offers, choice, speaks
     if any(card.host != cards[0].host for card in cards):
         address = _choose_network(cards[rank], choice.backend or offers[rank].backend)
         if choose(offers, "blocked").backend == WIRE:  # otherwise the answer changes nothing
-            return choose(offers, _blocked_call(rank, address, cards, share)), speaks
+            return offers, choose(offers, _blocked_call(rank, address, cards, share)), speaks
     share("end", b"agreed")  # or rank 0 could begin the next conference before all are in this one
-    return choice, speaks
+    return offers, choice, speaks
 
 
 def _first_ranks(cards: list[Contact]) -> list[int]:

@@ -34,9 +34,17 @@ from thinwire.wire._address import (
     source_address,
 )
 from thinwire.wire._connections import Contact, connect_all
+from thinwire.wire._encrypted import own_fingerprint
 from thinwire.wire._generation import Generation, Notes, own_card
 from thinwire.wire._late_join import LateJoin
-from thinwire.wire._place import Place, hide_place, is_invited, local_rank, place_from_environment
+from thinwire.wire._place import (
+    Place,
+    hide_place,
+    is_encrypted,
+    is_invited,
+    local_rank,
+    place_from_environment,
+)
 from thinwire.wire.store import open_store, reachable_master
 
 __all__ = [
@@ -289,6 +297,7 @@ class _Rendezvous:
             port=listener.getsockname()[1],
             chosen=chosen,
             settings={**common, **settings},
+            fingerprint=own_fingerprint() if is_encrypted() else b"",
         )
 
     # Who takes part.

@@ -22,7 +22,7 @@ from thinwire.errors import RendezvousError
 from thinwire.wire._invitations.address import Address
 from thinwire.wire._invitations.invitation import Invitation, Kind, fingerprint_of
 from thinwire.wire.handshake import admit, prove
-from thinwire.wire.keys import Keys
+from thinwire.wire.keys import Keys, pinning_tls
 
 GREETING = b"\x01thinwire invitation\n"
 
@@ -188,9 +188,6 @@ def _find_host(
 
 
 def _open(invitation: Invitation, address: str, timeout: float) -> ssl.SSLSocket:
-    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    tls.minimum_version = ssl.TLSVersion.TLSv1_3
-    tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE  # the fingerprint decides
     with socket.create_connection((address, invitation.port), timeout) as plain:
         plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         plain.sendall(GREETING)
@@ -198,7 +195,7 @@ def _open(invitation: Invitation, address: str, timeout: float) -> ssl.SSLSocket
             timeout *= 4  # the script's process answers, but not while it loads torch's libraries
         if not _await_greeting(plain, timeout, _MAX_SKIPPED):
             raise WrongHostError("another program listens there")
-        sock = tls.wrap_socket(plain)
+        sock = pinning_tls().wrap_socket(plain)
     if fingerprint_of(sock.getpeercert(binary_form=True) or b"") != invitation.fingerprint:
         sock.close()
         raise WrongHostError("the host there has another certificate")
