@@ -28,13 +28,14 @@ from thinwire.wire.keys import Keys, make_keys
 pytestmark = [pytest.mark.slow, pytest.mark.distributed]
 
 RANK = """
-import json, os, pathlib, socket, subprocess, sys, time
+import json, os, pathlib, signal, socket, subprocess, sys, time
+signal.signal(signal.SIGINT, signal.SIG_DFL)  # a real rank, too, ends without a traceback
 with socket.create_connection((os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))) as store:
     store.sendall(b"echo")
     assert store.recv(4) == b"echo"
 pathlib.Path("rank" + os.environ["RANK"]).write_text(json.dumps({**os.environ, "argv": sys.argv}))
 if "wait" in sys.argv:
-    subprocess.Popen([sys.executable, "-S", "-c", "import time; time.sleep(600)"])
+    subprocess.Popen(["sleep", "600"])
     print("training", os.getpid(), flush=True)
     while not os.path.exists("stop") or not (code := open("stop").read()):
         time.sleep(0.05)

@@ -101,6 +101,7 @@ register(
     "From the import of thinwire",
     Row("torch.distributed.rendezvous", "_create_c10d_store", _NETWORK, "warn"),
     Row(_C10D, "_new_process_group_helper", _NETWORK, "warn"),
+    Row(_C10D, "_new_process_group_helper", "to keep the name that get_backend() returns", "warn"),
 )
 register(
     "While a method trains",
@@ -236,6 +237,10 @@ register(
     Row("torch.distributed.rendezvous", "_create_c10d_store", "to stop a child's own group"),
     Row("torch.multiprocessing", "spawn start_processes", "to refuse ranks without the method"),
     Row("transformers.TrainingArguments", "__post_init__", "to give a compared run its own folder"),
+)
+register(
+    "In rank 0 of `thinwire run --hosts`",
+    *(Row(module, names, "to see if a stopped script saves") for module, names in WRITERS.items()),
 )
 register(
     "Under `thinwire serve` and `join`",

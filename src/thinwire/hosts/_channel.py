@@ -42,6 +42,14 @@ class LeftError(EndedError):
     """The other side has left without having failed, and may return."""
 
 
+class StoppedError(LeftError):
+    """The first host's user has stopped the run, by the signal of this name."""
+
+    def __init__(self, reason: str, signal: str):
+        super().__init__(reason)
+        self.signal = signal
+
+
 class LostError(EndedError):
     """The connection has ended without a word of the other side, which may still be there."""
 
@@ -130,8 +138,10 @@ class Channel:
         except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
             raise EndedError(f"{self.peer} sent a malformed message: {error}") from None
         if isinstance(message, End):
-            kind = LeftError if message.may_return else EndedError
-            raise kind(printable(message.reason[:4000]))
+            reason = printable(message.reason[:4000])
+            if message.signal:
+                raise StoppedError(reason, message.signal)
+            raise (LeftError if message.may_return else EndedError)(reason)
         return message
 
     def receive(self, kind: type[M], patience: float | None = None) -> M:
@@ -167,11 +177,11 @@ class Channel:
             size -= len(piece)
             yield piece
 
-    def end(self, reason: str, may_return: bool = False) -> None:
+    def end(self, reason: str, may_return: bool = False, signal: str = "") -> None:
         """Tell the other side why this one gives up, if it is still there."""
         self.patience = min(self.patience, 1.0)
         with contextlib.suppress(EndedError):
-            self.send(End(reason=reason, may_return=may_return))
+            self.send(End(reason=reason, may_return=may_return, signal=signal))
 
     def await_close(self, seconds: float) -> None:
         """Take the other side's last records, until it closes or for so long. Then close."""

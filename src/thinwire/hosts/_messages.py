@@ -258,10 +258,12 @@ class End(_Message, kw_only=True, frozen=True):
 
     Attributes:
         may_return: Whether it was only stopped by its user, or is about to call again.
+        signal: The signal that a stopped first host has given its ranks, for the joiner's too.
     """
 
     reason: str
     may_return: bool = False
+    signal: str = ""
 
 
 Message = (

@@ -58,6 +58,7 @@ from thinwire.loop.record._cost import ForwardCost, charging_backward
 from thinwire.loop.record._journal import Journal, Training, VirtualSink, asked, method_name
 from thinwire.loop.record._start import start_journal
 from thinwire.loop.sharding import ShardedLoader
+from thinwire.loop.shared._writes import items_in, watch_writes
 
 __all__ = [
     "KEY",
@@ -110,6 +111,7 @@ __all__ = [
     "group_rank",
     "hook_of",
     "is_complete",
+    "items_in",
     "keep_frozen",
     "method_name",
     "nodes_behind",
@@ -141,5 +143,6 @@ __all__ = [
     "warn_of_unequal",
     "watch_loads",
     "watch_losses",
+    "watch_writes",
     "write_part",
 ]

@@ -87,6 +87,7 @@ class Launch:
             or None if that is unknown.
         parts: the ranks' shares of each batch, as `--parts` gives them; None without the flag.
         restart: under `run --hosts`, until it has been used; otherwise None.
+        is_stopping: says whether the user has stopped the run, so that any rank may be gone.
     """
 
     method: str | None = None
@@ -100,6 +101,7 @@ class Launch:
     same_samples: Callable[[], bool | None] = lambda: None
     parts: Parts | None = None
     restart: Restarting | None = None
+    is_stopping: Callable[[], bool] = lambda: False
 
     @property
     def fixes_shares(self) -> bool:

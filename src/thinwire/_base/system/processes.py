@@ -68,6 +68,17 @@ class ProcessTree:
         end_trees([self], grace)
         return self.process.returncode
 
+    def pass_on(self, number: signal.Signals) -> None:
+        """Send a signal to the command and its children, as torchrun does. On Windows, any signal
+        becomes Ctrl-Break."""
+        if not self._ended:
+            self._members.pass_on(number)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the command still runs, or a child that has got the signal of `pass_on`."""
+        return self.process.poll() is None or any(map(is_running, self._members.signalled))
+
     def kill(self) -> None:
         """End all of it at once, so that no handler of a signal runs. Blocks."""
         if not self._ended:
@@ -261,6 +272,18 @@ class _Session:
         self._guard.stdin.write(b"%d\n" % self.process.pid)
         in_forked_children(self._guard.stdin.close)  # or a loader's worker would hold the pipe open
         self._descendants: list[psutil.Process] = []
+        self.signalled: list[int] = []
+
+    def pass_on(self, number: signal.Signals) -> None:
+        if self.process.poll() is not None:
+            return
+        self._descendants = _descendants(self.process.pid)
+        for process in self._descendants:
+            with contextlib.suppress(OSError):
+                if os.getpgid(process.pid) == self.process.pid:
+                    self.signalled.append(process.pid)
+        with contextlib.suppress(OSError):
+            os.killpg(self.process.pid, number)
 
     def ask(self) -> bool:
         # Those with sessions of their own, as torchrun's workers, are found only below a parent.
@@ -285,6 +308,7 @@ class _Job:
     _EXTENDED_LIMITS, _KILL_ON_CLOSE, _CTRL_BREAK = 9, 0x2000, 1
 
     def __init__(self, command: Sequence[str], options: dict[str, Any], own_group: bool = True):
+        self.signalled: list[int] = []
         self._kernel = vars(ctypes)["WinDLL"]("kernel32", use_last_error=True)
         self._kernel.CreateJobObjectW.restype = ctypes.c_void_p
         self._handle = ctypes.c_void_p(self._checked(self._kernel.CreateJobObjectW(None, None)))
@@ -310,6 +334,10 @@ class _Job:
             self.process.kill()
             self.kill()
             raise
+
+    def pass_on(self, _: signal.Signals) -> None:
+        if self.process.poll() is None and not self.ask():
+            self.process.kill()
 
     def ask(self) -> bool:
         """False without a console, for then nothing can be asked."""

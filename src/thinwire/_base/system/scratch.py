@@ -45,6 +45,10 @@ class Scratch:
             self._owner.truncate(1)
         in_forked_children(self._owner.close)  # or a loader's worker would keep the lock
 
+    def keep_across_exec(self) -> None:
+        """Keep the folder for a program that replaces this process."""
+        os.set_inheritable(self._owner.fileno(), True)
+
     def remove(self) -> None:
         """Remove the folder with all in it. What is still in use goes with a later run."""
         self._owner.close()

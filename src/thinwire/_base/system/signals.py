@@ -24,6 +24,9 @@ ENDINGS: tuple[signal.Signals, ...] = (
 )
 """The signals besides Ctrl-C that ask for the end: a launcher's, and a closed terminal's."""
 
+CAN_INTERRUPT = not kind.WINDOWS
+"""Whether a launcher can send Ctrl-C to a process that the terminal's doesn't reach."""
+
 _TURN = 0.2
 
 

@@ -3,33 +3,48 @@
 from __future__ import annotations
 
 import codecs
-import contextlib
 import locale
 import os
+import signal
 import sys
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
 from thinwire._base import log
 from thinwire._base.cores import num_cores
-from thinwire._base.files import write_whole
-from thinwire._base.system.processes import ProcessTree, end_trees
-from thinwire._base.system.scratch import Scratch
-from thinwire._base.system.signals import describe_exit
+from thinwire._base.interrupts import handling
+from thinwire._base.printing import say
+from thinwire._base.system.processes import ProcessTree
+from thinwire._base.system.scratch import Scratch, remove_abandoned
+from thinwire._base.system.signals import CAN_INTERRUPT, ENDINGS, describe_exit
 from thinwire.errors import InputError
 from thinwire.hosts._cards import card_names
+from thinwire.hosts._channel import EndedError, StoppedError
 from thinwire.hosts._messages import MAX_PROCESSES, Ready, Start
 from thinwire.hosts._ranks.tunnel import LOOPBACK
+from thinwire.run._unedited._disk import full_disk
 from thinwire.run._unedited.failure import (
     ERROR_FILE,
     LOG_FILE,
     LOST_FILE,
+    SAVING_FILE,
     STARTED_FILE,
+    STOP_FILE,
+    TIME_TO_SAVE,
+    answer_file,
+    leave,
     read_failure,
+    reserve,
 )
-from thinwire.run._unedited.restart import EQUAL_BATCHES, TRIAL_FILE, discard_record
+from thinwire.run._unedited.restart import (
+    EQUAL_BATCHES,
+    TRIAL_FILE,
+    discard_record,
+    remove_empty_folder,
+)
 from thinwire.wire._address import host_id
 from thinwire.wire.keys import TOKEN, TOKEN_FILE, Keys
 
@@ -44,10 +59,26 @@ DEFAULTS = {
 """The ranks' variables, unless the user has set them."""
 
 _SAVING = 600.0
-"""Seconds that rank 0 gets to save its weights, after the loss of a host has made it fail."""
+"""Seconds that rank 0 gets to save its weights, when its script can't or doesn't."""
 
 _LAST_WORDS = 3.0
 """Seconds that a rank which has failed gets to print its error."""
+
+_ANSWER = 2.0
+"""Seconds in which a rank's thread notices a file, or a time limit."""
+
+
+class TerminatedError(KeyboardInterrupt):
+    """A signal other than Ctrl-C has asked for the end."""
+
+
+def signal_behind(error: BaseException | None) -> signal.Signals | None:
+    """The signal for the ranks if a user has stopped the run; None after any other error."""
+    if isinstance(error, StoppedError):
+        return signal.SIGINT if error.signal == signal.SIGINT.name else signal.SIGTERM
+    if isinstance(error, KeyboardInterrupt):
+        return signal.SIGTERM if isinstance(error, TerminatedError) else signal.SIGINT
+    return None
 
 
 def check_processes(asked: int | None) -> None:
@@ -172,13 +203,19 @@ class Ranks:
     def __init__(self, placement: Placement):
         self._placement = placement
         self._trees: list[ProcessTree] = []
+        self._first_rank = sum(placement.start.processes[: placement.start.host])
+        self._is_stopped = False
 
     def __enter__(self) -> Self:
         placement, start = self._placement, self._placement.start
-        self._errors = Scratch()
-        self._started = self._errors.path / "started"
-        self._lost = self._errors.path / "lost"
-        self._trial = self._errors.path / "trial"
+        try:
+            self._make_files()
+        except OSError as error:
+            reason = full_disk([]) or error
+            raise EndedError(
+                f"{start.names[start.host]} can't write temporary files: {reason}. Make room, or "
+                "name another folder in TMPDIR"
+            ) from None
         command = [*RANK, *placement.command]
         try:
             for index in range(start.processes[start.host]):
@@ -186,25 +223,84 @@ class Ranks:
                     ERROR_FILE: str(self._error_file(index)),
                     STARTED_FILE: str(self._started),
                     LOST_FILE: str(self._lost),
+                    STOP_FILE: str(self._stop),
+                    SAVING_FILE: str(self._saving),
                     LOG_FILE: log.path(),
                     TRIAL_FILE: "" if start.restart_reason else str(self._trial),
                     EQUAL_BATCHES: "1" if start.restart_reason else "",
                 }
                 self._trees.append(ProcessTree(command, env=variables, cwd=placement.folder))
         except BaseException:
-            self.__exit__()
+            self._kill()
             raise
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def _make_files(self) -> None:
+        self._errors = Scratch()
+        self._started = self._errors.path / "started"
+        self._lost = self._errors.path / "lost"
+        self._trial = self._errors.path / "trial"
+        self._stop = self._errors.path / "stop"
+        self._saving = self._errors.path / "saving"
+        start = self._placement.start
+        error_files = map(self._error_file, range(start.processes[start.host]))
         try:
-            for index, tree in enumerate(self._trees):
-                if self._error_file(index).exists():
-                    tree.wait(_LAST_WORDS)
-                    break
-        finally:
-            end_trees(self._trees)
+            for file in (self._lost, self._stop, *error_files):
+                reserve(file)
+        except OSError:
             self._errors.remove()
+            raise
+
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
+        try:
+            if signal_behind(error) is None:
+                failed = [x for i, x in enumerate(self._trees) if self._error_file(i).exists()]
+                self._await(lambda: not (failed and failed[0].is_busy), _LAST_WORDS)
+            self.stop(error)
+            self._await(lambda: not self._are_busy, TIME_TO_SAVE + _ANSWER)
+        finally:
+            self._kill()
+
+    def stop(self, error: BaseException | None) -> None:
+        """Give the ranks the signal behind this error, or else SIGTERM, once. Blocks briefly."""
+        if self._is_stopped or not self._are_busy:
+            return
+        self._is_stopped = True
+        number = signal_behind(error)
+        if number is not None:
+            leave(self._stop, number.name)
+        ranks = range(self._first_rank, self._first_rank + len(self._trees))
+        answers = [answer_file(self._stop, rank) for rank in ranks]
+        if number is not None and self.have_trained:
+            say(f"stopping: the script has {TIME_TO_SAVE:g} s to save. Ctrl-C ends it at once")
+            self._await(lambda: all(file.exists() for file in answers), _ANSWER)
+        for tree, answer in zip(self._trees, answers, strict=True):
+            # On Windows, a rank that has answered interrupts itself.
+            if CAN_INTERRUPT or number != signal.SIGINT or not answer.exists():
+                tree.pass_on(number or signal.SIGTERM)
+
+    def _await(self, condition: Callable[[], bool], seconds: float) -> None:
+        """Wait for so long at most, and also while rank 0 rescues its weights."""
+        began = time.monotonic()
+        # A closed terminal sends its signal twice, and so does `timeout`.
+        with handling(dict.fromkeys(ENDINGS, signal.SIG_IGN)):
+            while self._are_busy:
+                waited = time.monotonic() - began
+                is_saving = self._saving.exists() and self._trees[0].is_busy and waited < _SAVING
+                if not is_saving and (condition() or waited > seconds):
+                    return
+                time.sleep(0.02)
+
+    @property
+    def _are_busy(self) -> bool:
+        return any(tree.is_busy for tree in self._trees)
+
+    def _kill(self) -> None:
+        for tree in self._trees:
+            tree.kill()
+        remove_empty_folder(self._trial)
+        self._errors.remove()
+        remove_abandoned()  # the folders of ranks that were killed
 
     def end_for_restart(self) -> None:
         """Kill the ranks, and leave no record of this attempt. At SIGTERM a script might save a
@@ -240,8 +336,7 @@ class Ranks:
 
     def tell_loss(self, reason: str) -> None:
         """Let the ranks know that another host is gone."""
-        with contextlib.suppress(OSError):
-            write_whole(self._lost, reason.encode())
+        leave(self._lost, reason)
 
     def outlasts_loss(self) -> bool:
         """Wait for this host's first rank, which saves if it can't go on. Whether it ended well."""
@@ -259,14 +354,13 @@ class Ranks:
         start = self._placement.start
         for index, tree in enumerate(self._trees):
             code, file = tree.process.poll(), self._error_file(index)
-            rank = f"rank {sum(start.processes[: start.host]) + index} on {start.names[start.host]}"
+            rank = f"rank {self._first_rank + index} on {start.names[start.host]}"
             if failure := read_failure(file):
                 return f"{rank} failed: {failure[0]}", failure[1]
             if code:
-                return (
-                    f"{rank} {describe_exit(code)}{memory_hint(code)}",
-                    code if 0 < code < 126 else 1,
-                )
+                text = f"{rank} {describe_exit(code)}{memory_hint(code)}"
+                disk = full_disk([self._placement.folder])
+                return f"{text}. {disk}" if disk else text, code if 0 < code < 126 else 1
         return None
 
     def _error_file(self, index: int) -> Path:

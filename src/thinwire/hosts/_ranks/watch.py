@@ -16,7 +16,7 @@ from thinwire.errors import ThinwireError
 from thinwire.hosts._channel import Channel, EndedError, LeftError
 from thinwire.hosts._files.listing import counted
 from thinwire.hosts._messages import Again, Alive, Done, Note, Start
-from thinwire.hosts._ranks.ranks import Ranks
+from thinwire.hosts._ranks.ranks import Ranks, TerminatedError, signal_behind
 
 NOTICE = 10.0
 """Seconds of silence after which the user is told."""
@@ -46,10 +46,6 @@ def describe_restart(reason: str) -> str:
     )
 
 
-class _Terminated(KeyboardInterrupt):
-    """A signal other than Ctrl-C has asked for the end."""
-
-
 @contextlib.contextmanager
 def telling(
     channels: Callable[[], Sequence[Channel]], own: str, is_first: bool = False
@@ -57,25 +53,28 @@ def telling(
     """Whatever ends the block early is told to the other hosts, with this host's name."""
 
     def stop(number: int, _: FrameType | None) -> None:
-        raise _Terminated(signal.Signals(number).name)
+        raise TerminatedError(signal.Signals(number).name)
 
     try:
         with handling(dict.fromkeys(unignored_endings(), stop)):
             yield
     except BaseException as error:
         if isinstance(error, KeyboardInterrupt):
-            reason = f"{own} was stopped by {error if isinstance(error, _Terminated) else 'Ctrl-C'}"
+            cause = error if isinstance(error, TerminatedError) else "Ctrl-C"
+            reason = f"{own} was stopped by {cause}"
         else:
             reason = str(error) if isinstance(error, ThinwireError) else f"{own} failed: {error!r}"
         if isinstance(error, Exception) and not isinstance(error, ThinwireError):
             log.failed("the launcher", error)
         records = log.follow()
         log.said(reason)
+        may_return = isinstance(error, KeyboardInterrupt | LeftError)
+        number = signal_behind(error) if is_first else None
         for channel in channels():
             if not is_first:
                 channel.patience = min(channel.patience, 1.0)
                 channel.send_log(records)
-            channel.end(reason, may_return=isinstance(error, KeyboardInterrupt | LeftError))
+            channel.end(reason, may_return, number.name if number else "")
         raise
 
 
@@ -117,6 +116,16 @@ class Watch:
             EndedError: the run has ended in any other way.
         """
         try:
+            self._watch_to_end()
+        except KeyboardInterrupt as stop:
+            # Before the joiners are told, or their ranks' end could reach rank 0 sooner than this.
+            if self._is_first:
+                self._ranks.stop(stop)
+            raise
+        return self._restart
+
+    def _watch_to_end(self) -> None:
+        try:
             self._watch()
         except EndedError as error:
             is_own = error is self._own_failure
@@ -127,7 +136,6 @@ class Watch:
             self._go_on_alone(error)
             if is_own:
                 raise
-        return self._restart
 
     def _go_on_alone(self, loss: EndedError) -> None:
         """Only the ranks know whether they still need the others. If so, they save and fail."""

@@ -42,6 +42,7 @@ from thinwire.loop.core._catching_up import caught_up
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._model_hooks import add_forward_pre_hook, add_state_dict_hook
 from thinwire.loop.hooks._wrappers import asked_by_thinwire
+from thinwire.loop.launch import current_launch
 from thinwire.loop.shared._equalize import equalize
 from thinwire.loop.shared._mean import (
     AveragingService,
@@ -247,6 +248,9 @@ class Sharing:
         """Show the mean on this rank alone; returns why that can't be, or "". May block."""
         if self.showing or self.state is View.TOGETHER:
             return ""
+        # The others may end before they answer, and a signal's handler may run inside an exchange.
+        if current_launch().is_stopping():
+            return "the run is being stopped"
         situation = self._moment, self.model.edited()
         if self._refusal is not None and self._refusal[0] == situation:
             return self._refusal[1]

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import sys
+import tempfile
 import threading
 import time
 import traceback
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn
@@ -32,7 +34,8 @@ from thinwire.errors import (
 )
 from thinwire.loop import rank
 from thinwire.loop.interface import ddp_in, open_hooks, running, watch_losses
-from thinwire.run._unedited.failure import LOST_FILE, STARTED_FILE, tell_launcher
+from thinwire.run._unedited._disk import full_disk_behind
+from thinwire.run._unedited.failure import LOST_FILE, SAVING_FILE, STARTED_FILE, tell_launcher
 
 _WAITING = (
     "thinwire.wire.",
@@ -51,6 +54,8 @@ _WAITING_TURNS = 10
 
 _STILL_TURNS = 600
 """The same for standing at any one line. NCCL's waits show wherever a result is read."""
+
+_LOSS = "the script can't go on without the lost rank"
 
 
 class _LostError(ThinwireError):
@@ -80,9 +85,13 @@ class Rescue:
         self._reason = ""
         self._saving = threading.Lock()
         self._advice: list[str] = []
+        self._has_saved = False
 
     def on_start(self, model: nn.Module | None) -> None:
         """A method has begun to train this model. None is a split model, which no rank holds."""
+        if started := os.environ.get(STARTED_FILE):
+            with contextlib.suppress(OSError):
+                Path(started).touch()
         if not self._lost_file:
             return
         if model is not None:
@@ -94,7 +103,6 @@ class Rescue:
             watch_losses(self._on_backward)
             script = threading.get_ident()
             threading.Thread(target=self._watch, args=[script], daemon=True).start()
-            Path(os.environ[STARTED_FILE]).touch()
 
     def finish(self, finish: Callable[[], None]) -> None:
         """The script has ended well, so nothing is lost if the method's end fails. Blocks."""
@@ -111,12 +119,21 @@ class Rescue:
     def save_after(self, error: BaseException | None) -> None:
         """Save the weights if this error comes from another rank's end."""
         if error is not None and self._follows_from_loss(error):
-            self._save()
+            self.save()
+
+    def save_elsewhere(self, error: BaseException | None) -> None:
+        """Save the weights on another disk if this error comes from a full one."""
+        if isinstance(error, Exception) and self._watching and full_disk_behind(error):
+            self.save("the script has failed on a full disk")
 
     def advise(self) -> None:
         """Say what was saved, and how to go on."""
-        for line in self._advice:
-            tell(line)
+        while self._advice:
+            tell(self._advice.pop(0))
+
+    def models(self) -> list[nn.Module]:
+        """Those that this rank of the first host has trained, and that still exist."""
+        return [model for reference in self._models if (model := reference()) is not None]
 
     def _follows_from_loss(self, error: BaseException) -> bool:
         if not self._watching or not isinstance(error, Exception):
@@ -127,7 +144,8 @@ class Rescue:
         return bool(self._reason) or isinstance(error, of_wire) or of_torch
 
     def _on_backward(self, _: torch.Tensor) -> None:
-        self._passes += 1
+        with self._saving:  # no step may change the weights that another thread is saving
+            self._passes += 1
         if self._reason and (open_hooks or running):  # the round's end may be minutes away
             raise _LostError(self._reason)
 
@@ -147,16 +165,17 @@ class Rescue:
             before = stack
             is_training = bool(open_hooks or running)
             if waiting >= _WAITING_TURNS or (still >= _STILL_TURNS and is_training):
-                self._exit()
+                self.exit()
             if still == _STILL_TURNS:  # it may as well be a long upload, so the script goes on
-                self._save()
+                self.save()
                 self.advise()
             time.sleep(_TURN)
 
-    def _exit(self) -> NoReturn:
+    def exit(self) -> NoReturn:
+        """End the process from another thread than the script's, which waits in vain."""
         try:
             if not self._script_ended:
-                self._save()
+                self.save()
                 self.advise()
                 tell_launcher(_LostError(self._reason))
             self._before_exit()
@@ -164,15 +183,30 @@ class Rescue:
         finally:
             os._exit(0 if self._script_ended else 1)
 
-    def _save(self) -> None:
+    def save(self, why: str = _LOSS) -> None:
+        """Save rank 0's weights, once. Any thread may call. Blocks."""
         with self._saving:
-            if rank() or self._advice or self._passes < 2:
+            if self._passes < 2 or rank() or self._has_saved:
                 return
-            models = [model for reference in self._models if (model := reference()) is not None]
+            self._has_saved = True
+            models = self.models()
             name = time.strftime("rescued-%Y%m%d-%H%M%S")
-            for number, model in enumerate(models, start=1):
-                path = self._folder / (f"{name}-{number}" if len(models) > 1 else name)
-                self._advice.append(save_weights(model, path))
+            with _keeping_launcher_waiting():
+                for number, model in enumerate(models, start=1):
+                    path = self._folder / (f"{name}-{number}" if len(models) > 1 else name)
+                    self._advice.append(save_weights(model, path, why))
+
+
+@contextlib.contextmanager
+def _keeping_launcher_waiting() -> Iterator[None]:
+    name = os.environ.get(SAVING_FILE, "")
+    with contextlib.suppress(OSError):
+        open(name, "wb").close()
+    try:
+        yield
+    finally:
+        with contextlib.suppress(OSError):
+            os.unlink(name)
 
 
 def _waits(frames: Sequence[FrameType]) -> bool:
@@ -183,28 +217,45 @@ def _waits(frames: Sequence[FrameType]) -> bool:
     return in_ddp or any(module.startswith(_WAITING) for module in modules)
 
 
-def save_weights(model: Any, path: Path) -> str:
-    """Save a model in the form that its library loads, and return what to tell the user."""
+def save_weights(model: Any, path: Path, why: str) -> str:
+    """Save a model at this path, or else on another disk, and return what to tell the user."""
     model = getattr(model, "_orig_mod", model)  # of torch.compile
     kind = type(model).__name__
+    problem = ""
+    for folder in (lambda: path.parent, Path.home, tempfile.gettempdir):
+        try:
+            saved, line = _write_weights(model, Path(folder(), path.name))
+        except Exception as error:
+            log.tolerated("saving the weights", error)
+            problem = problem or full_disk_behind(error) or one_line(error)
+            continue
+        is_beside = saved.parent == path.parent
+        return (
+            f"{why}, so the weights of {kind} are saved in {saved}. To go on from them, "
+            + ("" if is_beside else f"move them to {path.parent}, ")
+            + f"have the script call {line} before it trains, and start it with --send "
+            f"{saved.name}. The optimizer and the schedule then begin anew, so prefer a recent "
+            "checkpoint of the script, if it has one"
+            + (". Under `thinwire share`, joiners may leave" if why == _LOSS else "")
+        )
+    return f"the weights of {kind} couldn't be saved in {path.parent} or elsewhere: {problem}"
+
+
+def _write_weights(model: Any, path: Path) -> tuple[Path, str]:
+    """Write the form that the model's library loads. Returns the path, and the line that loads."""
     library = {base.__module__.partition(".")[0] for base in type(model).__mro__}
+    file = path.with_suffix(".pt")
     try:
         weights = model.state_dict()
-        if library & {"peft", "transformers"} and hasattr(model, "save_pretrained"):
-            model.save_pretrained(path, state_dict=weights)
-            line = f'{kind}.from_pretrained("{path.name}")'
-            if hasattr(model, "peft_config"):
-                line = f'PeftModel.from_pretrained(base_model, "{path.name}", is_trainable=True)'
-        else:
-            path = path.with_suffix(".pt")
-            torch.save(weights, path)
-            line = f'model.load_state_dict(torch.load("{path.name}", map_location="cpu"))'
-    except Exception as error:
-        log.survived("saving the weights", error)
-        return f"the weights of {kind} couldn't be saved in {path}: {one_line(error)}"
-    return (
-        f"the script can't go on without the lost rank, so the weights of {kind} are saved in "
-        f"{path}. To go on from them, have the script call {line} before it trains, and start it "
-        f"with --send {path.name}. The optimizer and the schedule then begin anew, so prefer a "
-        "recent checkpoint of the script, if it has one. Under `thinwire share`, joiners may leave"
-    )
+        if not (library & {"peft", "transformers"} and hasattr(model, "save_pretrained")):
+            torch.save(weights, file)
+            return file, f'model.load_state_dict(torch.load("{file.name}", map_location="cpu"))'
+        model.save_pretrained(path, state_dict=weights)
+    except BaseException:
+        # Half a file would pass for the weights, and keep the disk full.
+        file.unlink(missing_ok=True)
+        shutil.rmtree(path, ignore_errors=True)
+        raise
+    if hasattr(model, "peft_config"):
+        return path, f'PeftModel.from_pretrained(base_model, "{path.name}", is_trainable=True)'
+    return path, f'{type(model).__name__}.from_pretrained("{path.name}")'

@@ -14,16 +14,15 @@ from __future__ import annotations
 
 import atexit
 import os
-import shutil
 import subprocess
 import sys
-import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from thinwire._base.importing import when_imported
 from thinwire._base.patching import patch
+from thinwire._base.system.scratch import Scratch
 from thinwire.errors import InputError
 from thinwire.run.program import Program
 
@@ -70,8 +69,10 @@ class Handover:
     @staticmethod
     def offer(request: bytes) -> Handover:
         """Have every Python that this process starts from now on take the request."""
-        folder, pid = tempfile.mkdtemp(prefix="thinwire-"), os.getpid()
-        atexit.register(lambda: os.getpid() == pid and shutil.rmtree(folder, ignore_errors=True))
+        scratch = Scratch()
+        scratch.keep_across_exec()
+        folder, pid = str(scratch.path), os.getpid()
+        atexit.register(lambda: os.getpid() == pid and scratch.remove())
         _call_at_start(Path(folder), "thinwire.run._unedited.rank", "adopt_child")
         _call_at_start(Path(folder, "helpers"), __name__, "guard_helper")
         (handover := Handover(folder)).request.write_bytes(request)

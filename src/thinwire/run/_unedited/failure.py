@@ -1,4 +1,4 @@
-"""A rank's error, left in a file for the launcher of `run --hosts`, which tells it to all hosts."""
+"""The files by which the launcher of `run --hosts` and its ranks tell each other of an end."""
 
 from __future__ import annotations
 
@@ -10,9 +10,12 @@ from pathlib import Path
 from thinwire._base import log
 from thinwire._base.files import write_whole
 from thinwire._base.observing import one_line
-from thinwire.errors import ThinwireError
+from thinwire._base.system.files import replace
+from thinwire.errors import PeerDiedError, ThinwireError, WorkerFailedError
+from thinwire.run._unedited._disk import full_disk_behind
 
 ERROR_FILE = "THINWIRE_ERROR_FILE"
+"""Names a file in which a rank leaves its error. The launcher tells it to all hosts."""
 
 STARTED_FILE = "THINWIRE_STARTED_FILE"
 """Names a file that a rank makes once it trains. From then on, the first host's launcher doesn't
@@ -21,12 +24,51 @@ end its ranks for a lost joiner."""
 LOST_FILE = "THINWIRE_LOST_FILE"
 """Names a file in which that launcher says what has happened to a joiner."""
 
+STOP_FILE = "THINWIRE_STOP_FILE"
+"""Names a file in which a launcher names the signal that its ranks are about to get."""
+
+SAVING_FILE = "THINWIRE_SAVING_FILE"
+"""Names a file that exists while rank 0 rescues its weights. Its launcher waits for that."""
+
+TIME_TO_SAVE = 30.0
+"""Seconds that a script has after a signal, as under torchrun."""
+
 LOG_FILE = "THINWIRE_LOG_FILE"
 """Names that launcher's log."""
 
 _HEAD_START = 0.5
 """Seconds that a rank waits first. If its error only follows from another rank's end, the
 launchers learn of that cause meanwhile."""
+
+_MAX_TEXT = 4096
+"""Bytes of a text in one of these files."""
+
+
+def reserve(file: Path) -> None:
+    """Take room on the disk now, so that `leave` works when it is full. Raises an OSError."""
+    _room_of(file).write_bytes(b" " * _MAX_TEXT)
+
+
+def leave(file: Path, text: str) -> None:
+    """Make the file appear with its whole text."""
+    data = text.encode(errors="replace")[:_MAX_TEXT]
+    with contextlib.suppress(OSError):
+        try:
+            with _room_of(file).open("r+b") as room:
+                room.write(data)
+                room.truncate()
+            replace(_room_of(file), file)
+        except FileNotFoundError:  # an earlier text has taken the room
+            write_whole(file, data)
+
+
+def _room_of(file: Path) -> Path:
+    return file.with_suffix(".room")
+
+
+def answer_file(stop_file: Path, rank: int) -> Path:
+    """The file that a rank makes when it is ready for the signal."""
+    return stop_file.with_suffix(f".{rank}")
 
 
 def attach_log() -> None:
@@ -41,16 +83,18 @@ def tell_launcher(error: BaseException) -> None:
     if not isinstance(error, Exception) or not (file := os.environ.pop(ERROR_FILE, "")):
         return
     log.failed("the script", error)
-    time.sleep(_HEAD_START)
+    follows = isinstance(error, PeerDiedError | WorkerFailedError)
+    disk = "" if follows else full_disk_behind(error)
+    if not disk:
+        time.sleep(_HEAD_START)
     own = isinstance(error, ThinwireError)
     text = f"{error.exit_code} {error}" if own else f"1 {one_line(error)}"
-    with contextlib.suppress(OSError):
-        write_whole(Path(file), text[:2000].encode(errors="replace"))
+    leave(Path(file), f"{text[:2000].rstrip('. ')}. {disk}" if disk else text[:2000])
 
 
 def read_failure(file: Path) -> tuple[str, int] | None:
     """The message and the exit code that a rank has left; None if it has left none."""
     with contextlib.suppress(OSError, ValueError):
-        code, _, message = file.read_text("utf-8").partition(" ")
+        code, _, message = file.read_text("utf-8", "replace").partition(" ")
         return message, int(code)
     return None

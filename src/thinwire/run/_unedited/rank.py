@@ -26,7 +26,13 @@ from thinwire._base import log
 from thinwire._base.observing import tell
 from thinwire._base.parts import Parts, parse_rank_parts
 from thinwire._base.patching import patch, substitute
-from thinwire.errors import InputError, ThinwireError
+from thinwire.errors import (
+    InputError,
+    PeerDiedError,
+    PeerFinishedError,
+    ThinwireError,
+    WorkerFailedError,
+)
 from thinwire.loop import finish, rank, size
 from thinwire.loop.interface import (
     at_exit,
@@ -44,6 +50,7 @@ from thinwire.run._unedited._imposed import impose
 from thinwire.run._unedited._report import RunReport
 from thinwire.run._unedited._rescue import Rescue
 from thinwire.run._unedited._starting import Start
+from thinwire.run._unedited._stopping import Stopping
 from thinwire.run._unedited._updates import watch_updates
 from thinwire.run._unedited.children import (
     Handover,
@@ -70,6 +77,10 @@ SPLIT = "split"
 
 _TRIAL_STEPS = 10
 """Optimizer steps that a script may take before the method has begun, as for a warm-up."""
+
+_STOPPED = 130
+_OF_A_STOP = (KeyboardInterrupt, PeerDiedError, PeerFinishedError, WorkerFailedError)
+"""The exit code of a rank that its launcher has stopped, and the errors that such a rank has."""
 
 _SHARE = "If the script is written for one PC, start it with `thinwire share`"
 
@@ -165,21 +176,27 @@ def run_with_method(program: Program, method: str | None, **options: Any) -> int
         except SystemExit as end:
             if end.code:
                 raise
-        watch.check_batches()
+        watch.stopping.after_script()
+        if not watch.stopping.is_asked:
+            watch.check_batches()
         watch.rescue.finish(finish)
         end_splits()
         watch.check_end()
         report.trained = watch.started and not watch.rescue.outlived
     except BaseException as error:
+        watch.stopping.after_error()
         watch.explain_by_batches(error)
         suggest_split(error)
         _suggest_share(error)
         save_splits(error)
         watch.rescue.save_after(error)
         tell_launcher(error)
+        watch.rescue.save_elsewhere(error)
         end_splits(error)
         close_hooks(error)
         end_loops(list(running), error)
+        if watch.stopping.is_asked and isinstance(error, _OF_A_STOP):
+            return _STOPPED  # the launcher says why, and once
         if isinstance(error, ThinwireError) or not isinstance(error, Exception):
             raise
         _print_from_program(error)
@@ -196,9 +213,11 @@ def adopt_child(folder: str) -> None:
     request = msgspec.json.decode(handover.request.read_bytes(), type=Request)
     report = RunReport(request.out)
     atexit.register(report.close)  # first, so that it runs after the training has ended
-    rescue = _Watch(this_program(), request, report, handover, is_child=True).rescue
-    atexit.register(rescue.advise)
-    at_exit(rescue.save_after)
+    watch = _Watch(this_program(), request, report, handover, is_child=True)
+    atexit.register(watch.rescue.advise)
+    at_exit(watch.rescue.save_elsewhere)
+    at_exit(watch.rescue.save_after)
+    at_exit(watch.stopping.keep_work)
     if handover.group.exists():
         refuse_group("holds one at the same address")
 
@@ -210,6 +229,7 @@ class _Watch:
     Attributes:
         started: whether the method has begun in this process.
         rescue: keeps this rank's work when a joiner is lost.
+        stopping: keeps it when the run is stopped.
     """
 
     def __init__(
@@ -226,6 +246,7 @@ class _Watch:
         self.started, self._steps, self._pid = False, 0, os.getpid()
         self._updates = 0
         self.rescue = Rescue(report.close)
+        self.stopping = Stopping(self.rescue)
         self._start = Start(program.arguments, request.quiet)
         self._counting = register_optimizer_step_pre_hook(self._on_step)
         # Not by an audit hook, which can't be removed and would slow down every step.
@@ -264,6 +285,7 @@ class _Watch:
             on_end=report.endings.append,
             same_samples=lambda: self._start.same_samples,
             restart=self._restart,
+            is_stopping=lambda: self.stopping.is_asked,
         )
         set_launch(launch)
 
@@ -282,6 +304,7 @@ class _Watch:
         self._handover.withdraw()
         self._start.on_start(model)
         self.rescue.on_start(None if self._spec.name == SPLIT else model)
+        self.stopping.on_start()
 
     def _label(self, model: nn.Module) -> str:
         if self._request.method is not None and self._spec.name != SPLIT:
@@ -299,7 +322,7 @@ class _Watch:
     def explain_by_batches(self, error: BaseException) -> None:
         """The script has failed. In the trial of unequal batches, have the ranks start again.
         After it, name the flag for equal ones. Blocks."""
-        if self._unequal is None or not isinstance(error, Exception):
+        if self._unequal is None or not isinstance(error, Exception) or self.stopping.is_asked:
             return
         trial = self._unequal.trial
         if trial.is_on and self._restart is not None:

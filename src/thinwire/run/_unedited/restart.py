@@ -16,7 +16,7 @@ from thinwire._base.files import write_whole
 from thinwire._base.log.quoting import traceback_of
 from thinwire._base.observing import one_line
 from thinwire.errors import PeerDiedError, ThinwireError, WorkerFailedError
-from thinwire.run._unedited.failure import ERROR_FILE, LOST_FILE
+from thinwire.run._unedited.failure import ERROR_FILE, LOST_FILE, leave
 
 TRIAL_FILE = "THINWIRE_TRIAL_FILE"
 """Names a file that exists while unequal batches are on trial. It is empty after a restart."""
@@ -67,7 +67,7 @@ class Restart:
     def request(self, reason: str) -> NoReturn:
         """See `Restarting`. The connections stay open, so that no other rank fails and prints."""
         self.allow()  # another rank of this host may have ended the trial a moment ago
-        write_whole(Path(os.environ[ERROR_FILE]), f"1 {reason}"[:2000].encode(errors="replace"))
+        leave(Path(os.environ[ERROR_FILE]), f"1 {reason}"[:2000])
         # The launcher kills this process, unless it has lost a host and can't start again.
         while not os.path.exists(lost := os.environ[LOST_FILE]):
             time.sleep(0.1)
@@ -96,6 +96,13 @@ def discard_record(file: Path) -> None:
             os.truncate(record.path, record.size)
             return
         os.unlink(record.path)
+    remove_empty_folder(file)
+
+
+def remove_empty_folder(file: Path) -> None:
+    """Remove a new run folder that nothing was written to, as a killed rank can't do itself."""
+    with contextlib.suppress(OSError):
+        record = msgspec.json.decode(_record_file(file).read_bytes(), type=_Record)
         if record.is_new:
             os.rmdir(os.path.dirname(record.path))
 

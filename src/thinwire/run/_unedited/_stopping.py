@@ -1,0 +1,111 @@
+"""What a rank does when its launcher is told to stop, by Ctrl-C or SIGTERM.
+
+The script gets the signal and its time to save, as under torchrun. If it doesn't save, rank 0
+rescues the weights. No handler is installed here, since scripts and frameworks look for one and
+call it. Instead the launcher announces the signal in a file, and a thread answers.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from thinwire._base.system.signals import CAN_INTERRUPT, TERMINATE
+from thinwire.loop import rank
+from thinwire.loop.interface import items_in, watch_writes
+from thinwire.run._unedited._rescue import Rescue
+from thinwire.run._unedited.failure import STOP_FILE, TIME_TO_SAVE, answer_file
+
+_TURN = 0.1
+
+_LINGER = 5.0
+"""Seconds for the method's end. Until then a slower rank can finish its step and save. But a rank
+that was stopped at another step may never come."""
+
+_WHY = "the run was stopped, and the script has not saved"
+
+
+class Stopping:
+    """Follows a stop. It does nothing under another launcher than that of `run --hosts`.
+
+    Args:
+        rescue: Saves the weights.
+    """
+
+    def __init__(self, rescue: Rescue):
+        name = os.environ.get(STOP_FILE)
+        self._file = Path(name) if name else None
+        self._rescue = rescue
+        self._watching = False
+        self._models: list[nn.Module] = []
+        self._has_saved = False
+
+    @property
+    def is_asked(self) -> bool:
+        """Whether the launcher has announced the signal."""
+        return self._file is not None and self._file.exists()
+
+    def on_start(self) -> None:
+        """A method has begun to train, so there is work to lose."""
+        if self._file is None or self._watching:
+            return
+        self._watching = True
+        if rank() == 0:
+            watch_writes(self._on_write)
+        threading.Thread(target=self._watch, args=[self._file], daemon=True).start()
+
+    def keep_work(self, _: BaseException | None = None) -> None:
+        """If the run is being stopped and the script hasn't saved, rescue the weights. Blocks."""
+        if self.is_asked and not self._has_saved:
+            self._rescue.save(_WHY)
+
+    def after_script(self) -> None:
+        """The script has ended well, and the method's end comes next. Blocks."""
+        if self.is_asked:
+            self.keep_work()
+            self._rescue.advise()
+            timer = threading.Timer(_LINGER, self._rescue.exit)
+            timer.daemon = True
+            timer.start()
+
+    def after_error(self) -> None:
+        """The script has ended by an exception, such as KeyboardInterrupt. Blocks."""
+        if self._file is not None:
+            # The launcher's Ctrl-C may come just after another rank's end, with no script to stop.
+            signal.signal(signal.SIGINT, signal.SIG_IGN)
+        self.keep_work()
+
+    @contextlib.contextmanager
+    def _on_write(self, content: list[Any], _: str) -> Iterator[list[Any]]:
+        yield content
+        if self._models and not self._has_saved:
+            written = sum(item.tensor.numel() for item in items_in(content))
+            params = (param for model in self._models for param in model.parameters())
+            # Half is enough, since a file may leave out tied weights.
+            self._has_saved = 2 * written >= sum(x.numel() for x in params if x.requires_grad)
+
+    def _watch(self, file: Path) -> None:
+        while not self.is_asked:
+            time.sleep(_TURN)
+        self._models = self._rescue.models()  # or they may be gone when the script has returned
+        with contextlib.suppress(OSError):
+            is_interrupt = file.read_text("utf-8") == signal.SIGINT.name
+            if not is_interrupt and signal.getsignal(TERMINATE) is signal.SIG_DFL:
+                self._save_beside_script()  # the signal will end this process at once
+            answer_file(file, rank()).touch()
+            if is_interrupt and not CAN_INTERRUPT:
+                signal.raise_signal(signal.SIGINT)
+        time.sleep(TIME_TO_SAVE)
+        self._save_beside_script()  # it ignores the signal, or waits where no handler can run
+
+    def _save_beside_script(self) -> None:
+        self.keep_work()
+        self._rescue.advise()
