@@ -10,6 +10,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from gpus import become_host
+from pcs import Pc
 from torch import nn
 
 import thinwire as tw
@@ -176,3 +177,18 @@ def summing_in_each_step(rank, size):
 
 def test_the_parameter_server_answers_while_a_scripts_collective_holds_its_gpu():
     assert run_processes(summing_in_each_step, 2, deadline=300) == [[2.0] * 60] * 2
+
+
+def test_two_hosts_train_under_tls_and_the_script_still_sees_nccl(tmp_path):
+    first, joiner = (Pc(tmp_path, name, torch=True) for name in ("first", "joiner"))
+    first.write({"train.py": UNEDITED.replace("WORLD.name()", "WORLD.name(), dist.get_backend()")})
+    try:
+        joiner.join(first.host("--processes", 1, "train.py"), "--processes", 1).ends_with(0)
+        first.ends_with(0, "gloo and NCCL can't encrypt")
+    finally:
+        first.stop()
+        joiner.stop()
+    outcomes = [json.loads((x / "0.json").read_text()) for x in (first.folder, joiner.received)]
+    assert outcomes[0] == outcomes[1]
+    assert outcomes[0][0] == ["thinwire", "nccl"]
+    assert outcomes[0][1] < 0.8

@@ -65,7 +65,8 @@ def test_three_hosts_start_their_ranks_with_torchruns_variables(pc):
     c.start("join", invitation, "--name", "b", "--processes", 2, "mine.py", "--yes")
     for machine in (a, b, c):
         machine.ends_with(0, "1 rank on b (CPU), 2 ranks on b-2 (CPU)")
-        assert machine.output.count("a trusted network or a VPN") == 1
+        assert machine.output.count("trusts the others with running code") == 1
+        assert "not encrypted" not in machine.output
     folders = [a.folder, a.folder, b.received, c.folder, c.folder]
     ranks = [json.loads((folder / f"rank{n}").read_text()) for n, folder in enumerate(folders)]
     names = "RANK LOCAL_RANK WORLD_SIZE LOCAL_WORLD_SIZE GROUP_RANK GROUP_WORLD_SIZE THINWIRE_HOSTS"
@@ -76,6 +77,7 @@ def test_three_hosts_start_their_ranks_with_torchruns_variables(pc):
     (token,) = {rank["THINWIRE_TOKEN"] for rank in ranks}
     assert len(token) >= 32
     assert token != Invitation.parse(invitation).keys.token
+    assert {rank["THINWIRE_TLS"] for rank in ranks} == {"1"}
     assert len({rank["THINWIRE_HOST_ID"] for rank in ranks}) == 3
     assert len({(int(rank["PYTHONHASHSEED"]), int(rank["THINWIRE_SEED"])) for rank in ranks}) == 1
     threads = os.environ.get("OMP_NUM_THREADS", str(max(1, num_cores() // 5)))

@@ -35,7 +35,7 @@ for step in range(40):
     if step == 10 and "fail" in sys.argv and dist.get_rank() == 1:
         raise KeyError("no such column")
 torch.save(model.module.state_dict(), "model.pt")
-print("bias", round(model.module.bias.item(), 1), dist.get_backend())
+print("bias", round(model.module.bias.item(), 1), dist.get_backend(), dist.group.WORLD.name())
 """
 PLAIN = {"t.py": DDP, "shapes.py": "WIDTH = 4", "data/target.txt": "3"}
 
@@ -234,7 +234,7 @@ def test_the_named_ports_are_enough_behind_nat_and_a_cut_link_may_return(pc, beh
             network.carry(True)
             a.wait_for("inside is back after")
         both_end_with(a, b, "model.pt")
-    assert "bias 3.0 thinwire" in b.output
+    assert "bias 3.0 gloo thinwire" in b.output
     assert (a.folder / "model.pt").read_bytes() == (b.received / "model.pt").read_bytes()
 
 

@@ -156,6 +156,14 @@ def run(
         ),
     ] = 90.0,
     pair: PairOption = False,
+    no_tls: Annotated[
+        bool,
+        typer.Option(
+            "--no-tls",
+            help="With --hosts, don't encrypt the training's traffic, and let the script keep gloo "
+            "or NCCL. It is for a fast network that you trust.",
+        ),
+    ] = False,
 ) -> int:
     """Train your script or a task on real machines, one process for each worker.
 
@@ -219,7 +227,7 @@ _SCRIPT_OPTIONS = ("what", "cluster", "workers", "link_model", "deadline", "seed
 _TASK_OPTIONS = ("what", "method", "task", "data", "processes", "seed", "set_", "config", "out",
                  "interface", "device", "resume", "predict")  # fmt: skip
 
-_HOSTS_ONLY = ("send", "no_send", "listen", "address", "silence", "pair")
+_HOSTS_ONLY = ("send", "no_send", "listen", "address", "silence", "pair", "no_tls")
 _FOR_ALL_RANKS = ("quiet", "split")
 """Flags that --hosts passes on to the ranks of every host."""
 
@@ -249,6 +257,7 @@ def _run_on_hosts(context: typer.Context, words: list[str]) -> int:
         interface=given["interface"] or None,
         silence=given["silence"],
         pair=given["pair"],
+        tls=not given["no_tls"],
     )
     host_run(request)
     return 0

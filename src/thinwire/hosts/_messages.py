@@ -162,6 +162,7 @@ class Start(_Message, kw_only=True, frozen=True):
         hash_seed: PYTHONHASHSEED of all ranks.
         seed: The seed of what all ranks draw before the training.
         restart_reason: Why the ranks start again, with equal batches; "" at the first start.
+        tls: Whether the ranks encrypt what they send to other hosts.
     """
 
     host: _Count
@@ -174,6 +175,7 @@ class Start(_Message, kw_only=True, frozen=True):
     hash_seed: _Count
     seed: _Count
     restart_reason: str = ""
+    tls: bool = True
 
 
 class Again(_Message, kw_only=True, frozen=True):

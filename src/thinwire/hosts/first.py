@@ -43,7 +43,14 @@ from thinwire.hosts._ranks.ranks import (
     seed_in,
 )
 from thinwire.hosts._ranks.tunnel import LOOPBACK, loopback_address, relay
-from thinwire.hosts._ranks.watch import TRUST, Watch, describe_restart, describe_start, telling
+from thinwire.hosts._ranks.watch import (
+    TRUST,
+    UNENCRYPTED,
+    Watch,
+    describe_restart,
+    describe_start,
+    telling,
+)
 from thinwire.hosts._version import code_version
 from thinwire.run.program import Program
 from thinwire.wire._address import is_loopback
@@ -74,6 +81,7 @@ class Hosting:
         interface: the only interface or address to use.
         silence: the seconds of silence after which the run ends.
         pair: whether joiners may stay for this host's later runs.
+        tls: whether the training's traffic is encrypted.
     """
 
     hosts: int
@@ -89,6 +97,7 @@ class Hosting:
     interface: str | None = None
     silence: float = 90.0
     pair: bool = False
+    tls: bool = True
 
 
 def host_run(request: Hosting) -> None:
@@ -206,6 +215,7 @@ def _directions(request: Hosting, bundle: Bundle, lobby: Lobby, ports: range | N
     return [
         *announcement(bundle, "each machine that joins"),
         TRUST,
+        *([] if request.tls else [UNENCRYPTED]),
         *lobby.directions(headline, request.send is not None, ports),
     ]
 
@@ -379,6 +389,7 @@ class _Joiners:
                 devices=[other.devices for other in hosts],
                 hash_seed=hash_seed,
                 seed=seed,
+                tls=self._request.tls and bool(channels),
             )
             for host, ready in enumerate(hosts)
         ]

@@ -27,7 +27,14 @@ from thinwire.hosts._meeting.staying import pair, stay
 from thinwire.hosts._messages import Ready, Start
 from thinwire.hosts._ranks.ranks import Placement, Ranks, check_processes, lasting, readiness
 from thinwire.hosts._ranks.tunnel import Tunnel
-from thinwire.hosts._ranks.watch import TRUST, Watch, describe_restart, describe_start, telling
+from thinwire.hosts._ranks.watch import (
+    TRUST,
+    UNENCRYPTED,
+    Watch,
+    describe_restart,
+    describe_start,
+    telling,
+)
 from thinwire.hosts._share.command import outside_command, without_python
 from thinwire.hosts._share.helping import help_run
 from thinwire.hosts._version import code_version
@@ -115,6 +122,8 @@ def _run_ranks(entrance: Entrance, ready: Ready, name: str) -> None:
     address = entrance.address
     processes = ready.processes
     with contextlib.ExitStack() as stack, telling(lambda: [channel], start.names[start.host]):
+        if not start.tls:
+            say(UNENCRYPTED)
         say(describe_start(start))
         log.note(describe_start(start))
         keep_alive(channel.socket, lasting(start.silence))

@@ -46,6 +46,7 @@ from thinwire.run._unedited.restart import (
     remove_empty_folder,
 )
 from thinwire.wire._address import host_id
+from thinwire.wire._place import TLS
 from thinwire.wire.keys import TOKEN, TOKEN_FILE, Keys
 
 RANK = (sys.executable, "-m", "thinwire", "run")
@@ -180,6 +181,7 @@ class Placement:
             "TORCHELASTIC_MAX_RESTARTS": 0,
             "TORCHELASTIC_USE_AGENT_STORE": True,
             TOKEN: self.keys.sign("ranks"),
+            TLS: "1" if start.tls else "",
             "PYTHONHASHSEED": start.hash_seed,
             "THINWIRE_SEED": start.seed,
             "THINWIRE_HOSTS": 1,

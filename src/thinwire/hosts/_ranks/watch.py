@@ -21,9 +21,11 @@ from thinwire.hosts._ranks.ranks import Ranks, TerminatedError, signal_behind
 NOTICE = 10.0
 """Seconds of silence after which the user is told."""
 
-TRUST = (
-    "the training's traffic is not encrypted, and each machine trusts the others with running "
-    "code: use a trusted network or a VPN"
+TRUST = "each machine of the run trusts the others with running code"
+
+UNENCRYPTED = (
+    "with --no-tls the training's traffic is not encrypted, and the ports of gloo and NCCL accept "
+    "any caller: use a trusted network or a VPN"
 )
 
 _TURN = 0.05
