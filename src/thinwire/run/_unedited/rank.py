@@ -27,6 +27,7 @@ from thinwire._base.observing import tell
 from thinwire._base.parts import Parts, parse_rank_parts
 from thinwire._base.patching import patch, substitute
 from thinwire.errors import (
+    DeadlockError,
     InputError,
     PeerDiedError,
     PeerFinishedError,
@@ -79,8 +80,9 @@ _TRIAL_STEPS = 10
 """Optimizer steps that a script may take before the method has begun, as for a warm-up."""
 
 _STOPPED = 130
-_OF_A_STOP = (KeyboardInterrupt, PeerDiedError, PeerFinishedError, WorkerFailedError)
-"""The exit code of a rank that its launcher has stopped, and the errors that such a rank has."""
+_OF_A_STOP = (KeyboardInterrupt, DeadlockError, PeerDiedError, PeerFinishedError, WorkerFailedError)
+"""The exit code of a rank that its launcher has stopped, and the errors that such a rank has. The
+signal finds the ranks at different steps, so a handler's collective may meet none."""
 
 _SHARE = "If the script is written for one PC, start it with `thinwire share`"
 
