@@ -464,7 +464,7 @@ def test_launch_imposes_a_method_only_where_it_is_given_one(tmp_path, line, end)
         ("run t.py --method auto", "put that first"),
         (
             "run --method auto t.py",
-            "thinwire run --hosts 1 --processes 2 --method auto t.py",
+            "thinwire run --processes 2 --method auto t.py",
         ),
         ("run --method auto --seed 1 t.py", "--seed has no effect"),
         ("run --method auto gone.py", "gone.py: no such file"),

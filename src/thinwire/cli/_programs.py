@@ -9,6 +9,18 @@ import click
 import typer
 from typer.core import TyperCommand
 
+from thinwire.errors import InputError
+
+_ON_HOSTS = (
+    "For a DDP script on two PCs, write thinwire run --hosts 2 SCRIPT, which prints the command "
+    "for the other PC. Or keep torchrun: torchrun ITS_FLAGS -m thinwire run SCRIPT"
+)
+_ON_ONE = "For a DDP script on two processes of this PC, write thinwire run --processes 2 SCRIPT"
+_PLACING = "nnodes node-rank master-addr master-port rdzv-backend rdzv-endpoint rdzv-id"
+_OF_TORCHRUN = dict.fromkeys(_PLACING.split(), _ON_HOSTS) | dict.fromkeys(
+    ["nproc-per-node", "standalone"], _ON_ONE
+)
+
 AddressOption = Annotated[
     list[str],
     typer.Option(
@@ -37,7 +49,12 @@ class RunCommand(TyperCommand):
         ctx.allow_interspersed_args = not given
         if (start := self._program_at(ctx, args)) is not None:
             args = [*args[:start], "--", *args[start:]]
-        return super().parse_args(ctx, args)
+        try:
+            return super().parse_args(ctx, args)
+        except click.NoSuchOption as error:
+            if cure := _OF_TORCHRUN.get(error.option_name.replace("_", "-").removeprefix("--")):
+                raise InputError(f"{error.option_name} is torchrun's. {cure}") from None
+            raise
 
     def _program_at(self, ctx: click.Context, args: list[str]) -> int | None:
         """The place of the first word after the options, if it begins a program."""

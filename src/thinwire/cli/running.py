@@ -11,6 +11,7 @@ import click
 import typer
 from click.core import ParameterSource
 
+from thinwire._base.observing import tell
 from thinwire._base.system.shell import command_line
 from thinwire.cli._arguments import refuse_others
 from thinwire.cli._programs import AddressOption, PairOption, is_program
@@ -78,8 +79,8 @@ def run(
         int,
         typer.Option(
             min=0,
-            help="Start this many processes on this machine. Leave it out under torchrun. With "
-            "--hosts, the default is one for each GPU.",
+            help="Start this many processes on this machine, for a script or a task. Leave it out "
+            "under torchrun. With --hosts, the default is one for each GPU.",
         ),
     ] = 0,
     seed: Annotated[int, typer.Option(min=0, help="The random seed.")] = 0,
@@ -169,6 +170,8 @@ def run(
 
         thinwire run --hosts 2 train.py book.txt
 
+        thinwire run --processes 2 --method ashl train.py book.txt
+
         thinwire run --hosts 2 --parts 3:1 train.py book.txt
 
         thinwire run --hosts 2 trl sft --config sft.yaml
@@ -195,6 +198,8 @@ def run(
         return simulate_script(what or [], cluster, workers, link_model, deadline, seed, out)
     if split and context.get_parameter_source("method") is ParameterSource.COMMANDLINE:
         raise _both(method)
+    if hosts is None and processes and what and is_program(what[0]) and "RANK" not in os.environ:
+        context.params["hosts"] = hosts = 1
     if hosts is not None:
         return _run_on_hosts(context, what or [])
     for name in _HOSTS_ONLY:
@@ -235,13 +240,15 @@ _FOR_ALL_RANKS = ("quiet", "split")
 def _run_on_hosts(context: typer.Context, words: list[str]) -> int:
     given = context.params
     allowed = ("what", "hosts", "method", "parts", "processes", "out", "interface")
-    refuse_others(context, (*allowed, *_HOSTS_ONLY, *_FOR_ALL_RANKS), "with --hosts")
+    where = "with --hosts or a script. If it is the script's option, put it after the script"
+    refuse_others(context, (*allowed, *_HOSTS_ONLY, *_FOR_ALL_RANKS), where)
     if not words:
         raise click.UsageError("Missing argument 'SCRIPT': as in thinwire run --hosts 2 train.py")
     if given["no_send"] and given["send"]:
         raise InputError("--send has no effect with --no-send")
     from thinwire.hosts.first import Hosting, host_run
 
+    _tell_of_late_options(context, words)
     has_method = context.get_parameter_source("method") is ParameterSource.COMMANDLINE
     request = Hosting(
         hosts=given["hosts"],
@@ -288,6 +295,26 @@ def _run_program(
     options = {name: context.params[name] for name in ("quiet", "parts")}
     options["out"] = out and str(out)
     return run_with_method(program, method if has_method else None, **options)
+
+
+def _tell_of_late_options(context: typer.Context, words: list[str]) -> None:
+    """An option of ours after the script goes to the script, which may never read it. It may also
+    be the script's own, so the run goes on."""
+    from thinwire.run.program import Program
+
+    program = Program.of(words)
+    if program.is_module or not os.path.isfile(program.target):
+        return
+    typed = {word.partition("=")[0] for word in program.arguments}
+    for name in ("method", "parts", "hosts", "processes"):
+        is_given = context.get_parameter_source(name) is ParameterSource.COMMANDLINE
+        if is_given or f"--{name}" not in typed:
+            continue
+        if f"--{name}".encode() not in Path(program.target).read_bytes():
+            tell(
+                f"--{name} stands after {program.name}, so it goes to the script. If it is meant "
+                "for thinwire, stop with Ctrl-C, and put it before the script"
+            )
 
 
 def _both(method: str) -> InputError:

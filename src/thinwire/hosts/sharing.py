@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import pickle
+import re
 import socket
 import sys
 import tempfile
@@ -25,6 +26,7 @@ from thinwire._base.system.commands import (
     start_in_place,
     wait_in_place,
 )
+from thinwire._base.system.shell import command_line
 from thinwire.errors import InputError, ThinwireError
 from thinwire.hosts._cards import read_devices as read_devices
 from thinwire.hosts._files.bundle import check_at_start
@@ -40,6 +42,9 @@ from thinwire.run.program import Program
 from thinwire.share._settings import Sharing
 
 _CLOSING = 0.5
+
+_WANTS_RANKS = re.compile(r"variable (RANK|WORLD_SIZE) expected|^'(LOCAL_RANK|RANK|WORLD_SIZE)'$")
+"""The errors of a script that looks for torchrun's variables."""
 
 
 def read_settings(
@@ -156,11 +161,21 @@ class _SharedRun:
             if isinstance(error, ThinwireError):
                 say(f"error: {error}")
                 raise SystemExit(error.exit_code) from None
+            if isinstance(error, Exception) and _WANTS_RANKS.search(str(error)):
+                error.add_note(self._advice_of_run())
             hide_own_frames(error)
             raise
         finally:
             if os.getpid() == self._pid:  # a process that the script has forked ends here too
                 self._close(failure)
+
+    def _advice_of_run(self) -> str:
+        script = command_line(self._request.command)
+        return (
+            "thinwire: this script is written for several ranks, and `share` is for one GPU's. "
+            f"On two PCs: thinwire run --hosts 2 {script}. On this one: thinwire run --processes 2 "
+            f"{script}"
+        )
 
     def _headline(self) -> str:
         settings = self._request.settings

@@ -360,7 +360,9 @@ class LiveView:
         if now is None:
             return [Text(label, "dim"), dots, Text(""), Text(""), Text("")]
         steps = self._steps.get(label)
-        step = f"{now.step}/{steps}" if steps and now.status == "running" else str(now.step)
+        # A fast worker of an asynchronous method takes more steps than the mean.
+        has_end = steps and now.status == "running" and now.step <= steps
+        step = f"{now.step}/{steps}" if has_end else str(now.step)
         busy = "bold" if now.status == "running" else ""
         cells = [step, accuracy_words(now.accuracy), time_words(now.time)]
         return [Text(label, busy), dots, *(Text(cell, busy) for cell in cells)]

@@ -26,6 +26,7 @@ from thinwire._base.forks import end_with_parent, fork_context, without_main
 from thinwire._base.system.signals import without_interrupts
 from thinwire.errors import ThinwireError
 from thinwire.report import End, Line, Recorder
+from thinwire.run._tasks._relay import Relay
 from thinwire.run._tasks.weights import KeptWeights, weights_file
 from thinwire.run.experiment import Job, run_virtual
 from thinwire.tasks import Task
@@ -82,13 +83,16 @@ def run_jobs(
     workers = max(1, min(processes, len(jobs)))
     for part in range(first, first + workers):
         numbers.put(part)
-    pool = ProcessPoolExecutor(workers, context, initializer=_begin, initargs=(folder, numbers))
+    relay = Relay(context.SimpleQueue())
+    given = folder, numbers, relay
+    pool = ProcessPoolExecutor(workers, context, initializer=_begin, initargs=given)
     with without_interrupts(), without_main():
         futures = {pool.submit(_run, job, make_task, keep_weights): job for job in jobs}
     try:
         pending = set(futures)
         while pending:
             _, pending = wait(pending, timeout=0.2)
+            relay.show()
             watch()
     except BaseException:
         for process in list((pool._processes or {}).values()):  # None once it has broken
@@ -96,6 +100,7 @@ def run_jobs(
         pool.shutdown(wait=True, cancel_futures=True)
         raise
     pool.shutdown()
+    relay.show()
     watch()
     return _failures((job, _outcome(future)) for future, job in futures.items())
 
@@ -111,11 +116,12 @@ def _outcome(future: Future[str]) -> str:
         return "its process was killed (out of memory?); run with --processes 1"
 
 
-def _begin(folder: Path, numbers: SimpleQueue[int]) -> None:
+def _begin(folder: Path, numbers: SimpleQueue[int], relay: Relay) -> None:
     global _PROCESS
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the main process decides
     end_with_parent()
     keep_freed_memory()
+    relay.take_terminal()
     _PROCESS = _Process(folder, numbers.get())
 
 

@@ -11,7 +11,7 @@ from thinwire._base import log
 from thinwire._base.files import write_whole
 from thinwire._base.observing import one_line
 from thinwire._base.system.files import replace
-from thinwire.errors import PeerDiedError, ThinwireError, WorkerFailedError
+from thinwire.errors import InputError, PeerDiedError, ThinwireError, WorkerFailedError
 from thinwire.run._unedited._disk import full_disk_behind
 
 ERROR_FILE = "THINWIRE_ERROR_FILE"
@@ -39,6 +39,8 @@ LOG_FILE = "THINWIRE_LOG_FILE"
 _HEAD_START = 0.5
 """Seconds that a rank waits first. If its error only follows from another rank's end, the
 launchers learn of that cause meanwhile."""
+
+_MAX_ERROR = 2000
 
 _MAX_TEXT = 4096
 """Bytes of a text in one of these files."""
@@ -78,6 +80,12 @@ def attach_log() -> None:
         log.hide_answers()
 
 
+def launcher_will_print(error: BaseException) -> bool:
+    """Whether this is a refusal, which all ranks raise alike and the launcher prints whole."""
+    is_refusal = isinstance(error, InputError) and not hasattr(error, "__notes__")
+    return is_refusal and ERROR_FILE in os.environ and len(str(error)) < _MAX_ERROR - 9
+
+
 def tell_launcher(error: BaseException) -> None:
     """Leave the error where the launcher looks. Call it before the other ranks are told. Blocks."""
     if not isinstance(error, Exception) or not (file := os.environ.pop(ERROR_FILE, "")):
@@ -89,7 +97,7 @@ def tell_launcher(error: BaseException) -> None:
         time.sleep(_HEAD_START)
     own = isinstance(error, ThinwireError)
     text = f"{error.exit_code} {error}" if own else f"1 {one_line(error)}"
-    leave(Path(file), f"{text[:2000].rstrip('. ')}. {disk}" if disk else text[:2000])
+    leave(Path(file), f"{text[:_MAX_ERROR].rstrip('. ')}. {disk}" if disk else text[:_MAX_ERROR])
 
 
 def read_failure(file: Path) -> tuple[str, int] | None:

@@ -60,7 +60,7 @@ from thinwire.run._unedited.children import (
     refuse_group,
     this_program,
 )
-from thinwire.run._unedited.failure import attach_log, tell_launcher
+from thinwire.run._unedited.failure import attach_log, launcher_will_print, tell_launcher
 from thinwire.run._unedited.restart import EQUAL_BATCHES, TRIAL_FILE, Restart
 from thinwire.run.program import Program
 from thinwire.run.settings import MethodSpec
@@ -163,7 +163,7 @@ def run_with_method(program: Program, method: str | None, **options: Any) -> int
         script = f"{flag} {script}" if method else script
         raise InputError(
             f"a method needs several processes. On several PCs: thinwire run --hosts 2 {script}. "
-            f"On this machine: thinwire run --hosts 1 --processes 2 {script}"
+            f"On this machine: thinwire run --processes 2 {script}"
         )
     if request.parts is not None:
         check_parts(request.parts, method, size())
@@ -192,6 +192,7 @@ def run_with_method(program: Program, method: str | None, **options: Any) -> int
         _suggest_share(error)
         save_splits(error)
         watch.rescue.save_after(error)
+        is_told = launcher_will_print(error)
         tell_launcher(error)
         watch.rescue.save_elsewhere(error)
         end_splits(error)
@@ -199,6 +200,8 @@ def run_with_method(program: Program, method: str | None, **options: Any) -> int
         end_loops(list(running), error)
         if watch.stopping.is_asked and isinstance(error, _OF_A_STOP):
             return _STOPPED  # the launcher says why, and once
+        if is_told:
+            return InputError.exit_code
         if isinstance(error, ThinwireError) or not isinstance(error, Exception):
             raise
         _print_from_program(error)
