@@ -33,11 +33,10 @@ def test_everything_is_written_and_the_record_is_left_as_it_was(folder):
     assert (folder / "record.jsonl").read_bytes() == before
 
 
-def test_the_verdict_is_the_first_thing_said_and_the_page_the_last(folder):
+def test_the_verdict_and_the_page_are_the_last_things_said(folder):
     rendered, said = _render(folder)
     flat = " ".join(said.split())
-    assert flat.startswith(rendered.verdict)
-    assert flat.endswith(f"Report: {folder / 'report.html'}")
+    assert flat.endswith(f"{rendered.verdict} Report: {folder / 'report.html'}")
 
 
 def test_the_target_may_be_changed_afterwards(folder):

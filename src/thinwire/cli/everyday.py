@@ -76,16 +76,22 @@ def report(
         bool | None,
         typer.Option(help="Also print where a step's time went. Default: only for real runs."),
     ] = None,
+    others: Annotated[
+        list[Path] | None,
+        typer.Argument(metavar="[FOLDER]...", help="Further runs, to compare it with."),
+    ] = None,
 ) -> int:
-    """Print the table of an earlier run and write its HTML report.
+    """Print the table of an earlier run and write its HTML report, or compare several runs.
 
     thinwire report runs/compare-20260101-120000 --target 0.9
+
+    thinwire report runs/ddp runs/ashl
     """
     from thinwire.report import render
     from thinwire.report.target import target_meaning
 
-    folder = folder.parent if folder.is_file() else folder
-    if (folder / "share.json").is_file():
+    folder, *others = (x.parent if x.is_file() else x for x in [folder, *(others or ())])
+    if not others and (folder / "share.json").is_file():
         from thinwire.api._shared_report import report_shared_run
 
         if target or phases is not None:
@@ -95,7 +101,7 @@ def report(
         return 0
     if target.strip().endswith("%"):
         progress().print(target_meaning(target))
-    render(folder, target=target or None, phases=phases, console=page(NARROW))
+    render(folder, target=target or None, phases=phases, console=page(NARROW), others=others)
     return 0
 
 

@@ -318,6 +318,7 @@ def _start_journal(
         agree=loop.method.traits.agree,
         length=lambda: loop.length.told or told or loop.length.scheduled(),
         endpoints=lambda: [loop.comm, *(other.comm for other in running if other is not loop)],
+        more_bytes=lambda: sum(x.flat.params_P.nbytes for x in running if x is not loop),
         servers=loop.servers,
     )
     if (journal := start_journal(training, wanted, part=len(running) or None)) is not None:

@@ -171,6 +171,7 @@ def line_chart(
     name: str,
     target: float | None = None,
     crossings: Mapping[str, float] | None = None,
+    marks: Sequence[tuple[float, str]] = (),
 ) -> Chart:
     """Mean lines with their bands, the target, where it is crossed, and a label at each line's end.
 
@@ -184,6 +185,7 @@ def line_chart(
         name: said to screen readers.
         target: a horizontal line, for the legend to explain.
         crossings: label to the x at which the target is reached.
+        marks: vertical lines, each with its x and its name.
     """
     left, right, top, bottom = (58, 96, 14, 46) if width > 500 else (46, 14, 12, 42)
     if width > 500:
@@ -199,6 +201,11 @@ def line_chart(
     if target is not None and y_axis.low < target < y_axis.high:
         body.append(svg.rule("target", x.start, y(target), x.end, y(target)))
     body.append(svg.tag("g", *lines, clip_path=f"url(#{clip})"))
+    for row, (at, words) in enumerate(sorted(marks)):
+        place = x(min(max(at, x_axis.low), x_axis.high))
+        side, anchor = (-4, "end") if place > (x.start + x.end) / 2 else (4, "start")
+        body.append(svg.rule("base", place, y.start, place, top))
+        body.append(svg.text("tick", place + side, top + 10 + 14 * row, words, anchor=anchor))
     if target is not None and crossings:
         body += [svg.marker(styles[label], x(at), y(target)) for label, at in crossings.items()]
     body += [svg.marker(styles[label], a, b, 4.0) for a, b, label in _ends(curves, x, y)]

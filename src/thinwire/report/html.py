@@ -7,6 +7,7 @@ is escaped. Charts are inline SVG; the tabs work without scripts, hover values n
 from __future__ import annotations
 
 import math
+import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -27,7 +28,7 @@ from thinwire.report.compare import Comparison
 from thinwire.report.curves import AXES, METRICS, Curve, curves_of
 from thinwire.report.gantt import MAX_ROWS, gantt
 from thinwire.report.pages import fill
-from thinwire.report.profiles import profile_tables, split_name
+from thinwire.report.profiles import marks_of, profile_tables, split_name
 from thinwire.report.reader import Record, RunRecord
 from thinwire.report.record import Run
 from thinwire.report.replay import replay
@@ -41,6 +42,7 @@ from thinwire.units import format_count, format_time
 _MOST_LINES = 8
 _LOG_FROM = 6.0
 _LOG_DECADES = 1000.0
+_GAIN = re.compile(r"(\d+ hosts) (trained on .*?): (.*× the throughput .*)")
 
 
 def report_html(record: Record, comparison: Comparison) -> str:
@@ -65,12 +67,15 @@ def report_html(record: Record, comparison: Comparison) -> str:
         notices.insert(
             0, f"This record is incomplete: {count}. What follows is about the finished ones."
         )
+    headline, lead = _headline(comparison)
+    marks = list(marks_of(record.runs[0])) if len(record.runs) == 1 else []
     return record_page(
         "report.html",
         record,
         comparison=comparison,
         title=_title(comparison),
-        verdict=verdict(comparison),
+        verdict=headline,
+        lead=lead,
         facts=_facts(record, comparison),
         notices=notices,
         swatches={label: svg.swatch(style) for label, style in styles.items()},
@@ -83,7 +88,7 @@ def report_html(record: Record, comparison: Comparison) -> str:
         samples=samples_of(record),
         metrics={metric: METRIC_NAMES[metric] for metric in metrics},
         axes={axis: axis for axis in AXES},
-        panels={key: _panel(*key, drawn, comparison) for key, drawn in curves.items() if drawn},
+        panels={key: _panel(*key, x, comparison, marks) for key, x in curves.items() if x},
         hover=_curves_data(curves),
         steps=steps,
         phases=phases,
@@ -116,6 +121,16 @@ def record_page(template: str, record: Record, **values: Any) -> str:
         **(topology(cluster) if cluster else {}),
         **values,
     )
+
+
+def _headline(comparison: Comparison) -> tuple[str, str]:
+    """The verdict. Of a script's closing line it is only what the run gained, beside the rest."""
+    if not comparison.outcome:
+        return verdict(comparison), ""
+    first, *rest = re.split(r"(?<=\.) ", comparison.outcome, maxsplit=1)
+    if (gain := _GAIN.fullmatch(first)) is not None:
+        first, rest = f"{gain[1]} gave {gain[3]}", [f"They {gain[2]}.", *rest]
+    return first, " ".join(rest)
 
 
 def _title(comparison: Comparison) -> str:
@@ -194,8 +209,14 @@ def _short(value: float) -> float:
     return float(f"{value:.5g}")
 
 
-def _panel(metric: str, axis: str, curves: Sequence[Curve], comparison: Comparison) -> list[Chart]:
-    """One metric against one axis, wide and narrow."""
+def _panel(
+    metric: str,
+    axis: str,
+    curves: Sequence[Curve],
+    comparison: Comparison,
+    marks: Sequence[tuple[float, str]],
+) -> list[Chart]:
+    """One metric against one axis, wide and narrow. The marks are at times."""
     target = comparison.target
     goal = target.value if target and target.metric == metric else None
     crossings = {
@@ -203,7 +224,9 @@ def _panel(metric: str, axis: str, curves: Sequence[Curve], comparison: Comparis
     }
     y_axis = _y_axis(metric, curves, goal)
     x_axis = _x_axis(axis, curves, comparison.mode, list(crossings.values()), y_axis.low)
-    options = dict(name=f"{METRIC_NAMES[metric]} against {axis}", target=goal, crossings=crossings)
+    name = f"{METRIC_NAMES[metric]} against {axis}"
+    options: dict[str, Any] = dict(name=name, target=goal, crossings=crossings)
+    options["marks"] = marks if axis == "time" else ()
     return chart_pair(curves, _line_styles(comparison), x_axis, y_axis, (430, 320), **options)
 
 

@@ -45,6 +45,13 @@ def profile_tables(record: Record) -> Iterator[tuple[str, Table]]:
         yield f"{run.start.label}, seed {run.start.seed}: {stages}", table
 
 
+def marks_of(run: RunRecord) -> Iterator[tuple[float, str]]:
+    """The times at which a stage began or a host was lost, each with a word or two."""
+    if (switch := _last_plans(run)[1]) is not None:
+        yield switch, "fine stage"
+    yield from ((note.time, note.mark) for note in run.notes if note.mark)
+
+
 def _last_plans(run: RunRecord) -> tuple[dict[tuple[str, str], dict[str, float]], float | None]:
     """Each stage's last plan by stage and worker, and the time at which the fine stage began."""
     stages: dict[str, dict[str, dict[str, float]]] = {}

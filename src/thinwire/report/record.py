@@ -179,12 +179,14 @@ class Scores(msgspec.Struct, tag_field="kind", tag="scores", kw_only=True):
     class_aucs: dict[str, float] = {}
 
 
-class Note(msgspec.Struct, tag_field="kind", tag="note", kw_only=True):
-    """Something a reader should know: a warning, a peer that left."""
+class Note(msgspec.Struct, tag_field="kind", tag="note", kw_only=True, omit_defaults=True):
+    """Something a reader should know: a warning, a peer that left. With a `mark`, the curves have
+    a line of that name at its time."""
 
     run: str
     time: float
     text: str
+    mark: str = ""
 
 
 class End(msgspec.Struct, tag_field="kind", tag="end", kw_only=True):
@@ -196,7 +198,8 @@ class End(msgspec.Struct, tag_field="kind", tag="end", kw_only=True):
     parameters' digest, equal on all ranks or not as `agree` says.
     `interfaces` is, of a script's real run, the network interface used
     with the bytes that it sent and received meanwhile, of all programs, by the system's counters.
-    `own_steps` is how many batches each worker has learnt from. Where there are servers, `commits`
+    `own_steps` is how many batches each worker has learnt from, and `shares` its share of the
+    samples, in a script's real run. Where there are servers, `commits`
     is how often each has sent them a tensor, `staleness` how many other models they had given out
     meanwhile, on average, and `stalest` at most. `nodes` names the workers of a run that they
     joined as it went, and replaces `Run.nodes`. `outcome` is the closing line of a script's run:
@@ -229,6 +232,7 @@ class End(msgspec.Struct, tag_field="kind", tag="end", kw_only=True):
     phases: list[dict[str, float]] = []
     interfaces: list[tuple[str, int, int]] = []
     own_steps: list[int] = []
+    shares: list[float] = []
     commits: list[int] = []
     staleness: list[float] = []
     stalest: list[int] = []

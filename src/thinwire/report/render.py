@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from rich.text import Text
 from thinwire._base.files import write_whole
 from thinwire._base.printing import page
 from thinwire.errors import InputError
+from thinwire.report._several import merged
 from thinwire.report.columns import columns_left_out, comparison_table, phases_table, recommended
 from thinwire.report.compare import Comparison, compare
 from thinwire.report.federated import FederatedReport
@@ -49,6 +51,7 @@ def render(
     target: str | float | None = None,
     phases: bool | None = None,
     console: Console | None = None,
+    others: Sequence[str | os.PathLike[str]] = (),
 ) -> Rendered:
     """Read a run folder, print verdict and table, and write the report beside the record.
 
@@ -60,13 +63,14 @@ def render(
         target: as `compare` takes it.
         phases: whether to print where a step's time went, too; None: of real runs only.
         console: where to print; None is the standard output.
+        others: further run folders to compare it with. The report then goes to a new folder.
 
     Raises:
         InputError: a folder without a readable record or runs, a target that cannot be read, or a
             folder that cannot be written.
     """
     console = console if console is not None else page()
-    record = read_record(folder)
+    record = merged([Path(x) for x in (folder, *others)]) if others else read_record(folder)
     if not record.runs:
         raise InputError(f"{record.folder} holds no run: it was stopped before the first began")
     comparison = compare(record, target)
@@ -93,17 +97,7 @@ def render(
 
 
 def _print(record: Record, comparison: Comparison, console: Console, phases: bool) -> None:
-    console.print()
-    console.print(Text(plain(verdict(comparison), console), style="bold"))
-    console.print()
-    console.print(comparison_table(comparison, console))
-    console.print()
-    if caption := _caption(comparison):
-        console.print(Text(plain(caption, console), style="dim"))
-    if hidden := columns_left_out(comparison, console):
-        console.print(Text(f"No room here for: {', '.join(hidden)}; the page has them."))
-    for remark in remarks(comparison, record):
-        console.print(Text(plain(remark, console)))
+    """The table and the verdict come last, where a terminal still shows them."""
     for title, table in [*workers_tables(record), *profile_tables(record)]:
         console.print()
         console.print(Text(plain(title, console)))
@@ -118,6 +112,17 @@ def _print(record: Record, comparison: Comparison, console: Console, phases: boo
         console.print(phases_table(comparison) or unknown)
     print_samples(record, console)
     console.print()
+    if told := remarks(comparison, record):
+        console.print(Text(plain("\n".join(told), console)))
+        console.print()
+    console.print(comparison_table(comparison, console))
+    console.print()
+    if caption := _caption(comparison):
+        console.print(Text(plain(caption, console), style="dim"))
+    if hidden := columns_left_out(comparison, console):
+        console.print(Text(f"No room here for: {', '.join(hidden)}; the page has them."))
+    console.print()
+    console.print(Text(plain(verdict(comparison), console), style="bold"))
 
 
 def _caption(comparison: Comparison) -> str:

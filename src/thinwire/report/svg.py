@@ -12,7 +12,7 @@ from markupsafe import Markup, escape
 from thinwire.report.pages import fill
 
 _DASHES = (None, "9 4", "2 3", "10 3 2 3", "5 3", "14 4", "1 3 6 3", "7 2 2 2 2 2")
-_COLOURS = 8
+_COLOURS = 12
 _NOT_XML = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]")
 
 
@@ -68,7 +68,7 @@ def _through(points: Iterable[tuple[float, float]]) -> str:
 
 
 def colour(style: int) -> str:
-    """The CSS class of a style's colour; there are eight."""
+    """The CSS class of a style's colour; there are twelve."""
     return f"s{style % _COLOURS}"
 
 

@@ -127,12 +127,14 @@ def _use_method(comparison: Comparison, row: MethodSummary) -> str:
         for base in (comparison.dense, "alone")
         if base in comparison.baselines
     ]
+    named = [row]
     if not told:
         told = [f"after {_time(row)}"]
         rest = [rival for rival in comparison.ranked if rival is not row]
         if rest:
             told = [_against(comparison, row, rest[0])]
-    ties = [each.label for each in comparison.leaders if each is not row]
+            named.append(rest[0])
+    ties = [each.label for each in comparison.leaders if each not in named]
     tie = f"; {join_words(ties)} {'are' if ties[1:] else 'is'} about as fast" if ties else ""
     return f"{row.label} reaches {comparison.target} {_joined(told)}{tie}{_loss(comparison, row)}."
 

@@ -36,6 +36,7 @@ class WorkerRow:
         stalest: the most of them.
         waiting: share of its time, 0..1.
         sent: bytes.
+        share: of all samples, 0..1.
     """
 
     worker: int
@@ -46,6 +47,7 @@ class WorkerRow:
     stalest: int | None
     waiting: float | None
     sent: int | None
+    share: float | None = None
 
 
 def worker_rows(run: RunRecord) -> list[WorkerRow]:
@@ -68,6 +70,7 @@ def worker_rows(run: RunRecord) -> list[WorkerRow]:
             stalest=of(end.stalest, rank),
             waiting=of(waits, rank),
             sent=of(end.sent, rank),
+            share=of(end.shares, rank),
         )
         for rank, steps in enumerate(end.own_steps)
     ]
@@ -122,11 +125,15 @@ def unfelt_speeds(record: Record) -> list[str]:
 def worker_table(rows: Sequence[WorkerRow]) -> Table:
     """Commits and staleness are shown only for a method with a server."""
     served = any(row.commits is not None for row in rows)
-    table = Table("worker", "steps", *("commits", "staleness") * served, "waiting", "sent")
+    has_shares = any(row.share is not None for row in rows)
+    work = ["steps", *["share of the samples"] * has_shares, *("commits", "staleness") * served]
+    table = Table("worker", *work, "waiting", "sent")
     for row in rows:
         commits = "–" if row.commits is None else format_count(row.commits)
         stale = "–" if row.staleness is None else f"{row.staleness:.1f} (most {row.stalest})"
-        cells = [format_count(row.steps), *(commits, stale) * served, percent_words(row.waiting)]
+        share = [percent_words(row.share)] * has_shares
+        cells = [format_count(row.steps), *share, *(commits, stale) * served]
+        cells.append(percent_words(row.waiting))
         table.add_row(f"{row.worker} {row.node}", *cells, size_words(row.sent))
     return table
 

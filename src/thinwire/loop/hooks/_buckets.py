@@ -13,10 +13,11 @@ from __future__ import annotations
 import contextlib
 import math
 import weakref
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import chain
+from itertools import chain, pairwise
 from typing import Any, TypeAlias
 
 import torch
@@ -401,14 +402,33 @@ class DDPHook(AbstractHook):
 
     def check_optimizers(self, optimizers: Sequence[Any]) -> None:
         """See `AbstractHook`."""
-        if optimizers and self.stateful:
+        if not optimizers:
+            return
+        if self.stateful:
             facts = facts_of(self.model, optimizers, self.comm.size)
             self.cautions.facts = replace(facts, on_buckets=bool(self.bare_name))
             self.cautions.optimizers(optimizers)
-            length = TrainingLength(optimizers[0], self.comm.size)
-            length.on_found = self.cautions.length
-            self.undo.callback(length.watch_loaders())
-            self.undo.callback(optimizers[0].register_step_post_hook(length.after_step).remove)
+        if self.stateful or current_launch().record is not None:
+            self._find_length(optimizers[0])
+
+    def _find_length(self, optimizer: torch.optim.Optimizer) -> None:
+        """Learn the length from the script's scheduler, unless a trainer tells it."""
+        length = TrainingLength(optimizer, self.comm.size)
+        exchanges: deque[int] = deque(maxlen=3)
+
+        def found(steps: int) -> None:
+            if self.stateful:
+                self.cautions.length(steps)
+            # Here each exchange is a step, also where the script accumulates without `no_sync`.
+            self.length = self.length or steps * min(b - a for a, b in pairwise(exchanges))
+
+        def after_step(*_: Any) -> None:
+            exchanges.append(self._step)
+            length.after_step()
+
+        length.on_found = found
+        self.undo.callback(length.watch_loaders())
+        self.undo.callback(optimizer.register_step_post_hook(after_step).remove)
 
     def _adopt(self, saved: str, size: int, steps: int) -> None:
         method = method_from_repr(saved, [type(self.method)])

@@ -69,6 +69,7 @@ class Training:
         agree: whether all ranks must end with equal parameters.
         length: returns the steps of the whole training, or 0 if they are unknown.
         endpoints: returns this rank's endpoints, if further optimizers have their own.
+        more_bytes: returns the size of those optimizers' parameters.
         servers: the byte meters of the parameter servers in this process.
         timed: whether thinwire sees the exchanges. It doesn't see those of a script's own hook.
     """
@@ -82,6 +83,7 @@ class Training:
     agree: bool
     length: Callable[[], int]
     endpoints: Callable[[], Sequence[Any]] = tuple
+    more_bytes: Callable[[], int] = int
     servers: Sequence[Meter] = ()
     timed: bool = True
 
@@ -146,10 +148,14 @@ class Sink(ABC):
         """Add a remark to the record."""
 
     @abstractmethod
-    def end(self, steps: int, own_steps: int, samples: int, outcome: str = "") -> None:
+    def end(
+        self, steps: int, own_steps: int, samples: int, outcome: str = "",
+        shares: Sequence[float] = (),
+    ) -> None:  # fmt: skip
         """All has gone well, and `outcome` is the closing line. All ranks call. May block.
 
-        With steps by speed, this rank's `own_steps` differ from the training's `steps`.
+        With steps by speed, this rank's `own_steps` differ from the training's `steps`. `shares`
+        has each rank's share of the samples, under `thinwire run`.
         """
 
     @abstractmethod
@@ -189,7 +195,10 @@ class VirtualSink(Sink):
         """See `Sink`."""
         self._comm.note(text)
 
-    def end(self, steps: int, own_steps: int, samples: int, outcome: str = "") -> None:
+    def end(
+        self, steps: int, own_steps: int, samples: int, outcome: str = "",
+        shares: Sequence[float] = (),
+    ) -> None:  # fmt: skip
         """See `Sink`: the clock server sees it."""
 
     def fail(self, error: BaseException, steps: int) -> None:
@@ -202,8 +211,10 @@ class Reporting(Protocol):
     def count(self, samples: float) -> None: ...
     def aside(self) -> contextlib.AbstractContextManager[None]: ...
     def stepped(self, step: int) -> None: ...
+    def see_loss(self, loss: float) -> None: ...
     def note(self, text: str) -> None: ...
     def end(self, warnings: Sequence[str], is_handed_over: bool) -> str: ...
+    def shares(self) -> list[float]: ...
     def stop(self) -> None: ...
 
 
@@ -332,8 +343,12 @@ class Journal:
 
     def _write(self) -> None:
         held, self._held = self._held, None
-        if held is not None:
-            self._sink.step({key: float(value) for key, value in held.items()})
+        if held is None:
+            return
+        values = {key: float(value) for key, value in held.items()}
+        if self._progress is not None and "loss" in values:
+            self._progress.see_loss(values["loss"])
+        self._sink.step(values)
 
     def end(self, warnings: Sequence[str] = ()) -> None:
         """The loop has ended well, and its summary repeats these warnings. All ranks call. May
@@ -344,7 +359,8 @@ class Journal:
             self._sink.note(warning)
         progress = self._progress
         outcome = "" if progress is None else progress.end(warnings, self.is_handed_over)
-        self._sink.end(self.steps, self._own_steps, round(self._samples), outcome)
+        shares = [] if progress is None else progress.shares()
+        self._sink.end(self.steps, self._own_steps, round(self._samples), outcome, shares)
 
     def fail(self, error: BaseException) -> None:
         """The loop has ended by an error. Doesn't raise: that error is what matters."""

@@ -16,6 +16,8 @@ from thinwire.report.words import join_words, percent_words, size_words, time_wo
 _HELPS = 1.05
 """A smaller gain is within the error of the estimate."""
 
+_SAME_BYTES = 0.1
+
 
 class Counters(msgspec.Struct, kw_only=True):
     """One rank's work since its first forward pass.
@@ -79,17 +81,21 @@ def aligned(counters: Sequence[Counters], rank: int, history: Iterable[Counters]
     return [*counters[:rank], own, *counters[rank + 1 :]]
 
 
-def progress_line(step: int, length: int, seconds_left: float, hosts: Sequence[Host]) -> str:
-    """The step, the time left, and each host's share of the work and its waiting.
+def progress_line(
+    step: int, length: int, seconds_left: float, hosts: Sequence[Host], loss: float | None = None
+) -> str:
+    """The step, the time left, the loss, and each host's share of the work and its waiting.
 
     >>> fast = Counters(samples=60, elapsed=10, busy=9)
     >>> slow = Counters(samples=20, elapsed=10, busy=10)
-    >>> progress_line(40, 100, 15.0, [Host("a", [fast]), Host("b", [slow])])
-    'step 40 of 100, 15 s left; a does 75 % and waits 10 %, b does 25 % and waits 0 %'
+    >>> progress_line(40, 100, 15.0, [Host("a", [fast]), Host("b", [slow])], 1.5)
+    'step 40 of 100, 15 s left, loss 1.5; a does 75 % and waits 10 %, b does 25 % and waits 0 %'
     """
     place = f"step {step}"
     if step <= length:
         place += f" of {length}, {_duration(seconds_left)} left"
+    if loss is not None:
+        place += f", loss {loss:.4g}"
     total = sum(host.rate for host in hosts) or 1.0
     shares = [
         f"{host.name} does {percent_words(host.rate / total)} "
@@ -144,6 +150,18 @@ def closing_line(
             f"{percent_words(fastest.waiting)} of the time."
         )
     return f"{text} {sent}"
+
+
+def ddps_bytes_words(ranks: Sequence[Counters], gradient_bytes: int) -> str:
+    """What DDP's ring would have sent for all steps' gradients, unless the run has sent as much.
+
+    >>> ddps_bytes_words([Counters(sent=10**6)] * 3, 10**7)
+    ' DDP would have sent about 40 MB.'
+    """
+    ddps = 2 * (len(ranks) - 1) * gradient_bytes
+    if not ddps or abs(sum(rank.sent for rank in ranks) / ddps - 1) < _SAME_BYTES:
+        return ""
+    return f" DDP would have sent about {size_words(ddps)}."
 
 
 def _shares_words(ranks: Sequence[Counters]) -> str:

@@ -28,6 +28,7 @@ from thinwire.loop.record._outcome import (
     Host,
     aligned,
     closing_line,
+    ddps_bytes_words,
     progress_line,
     untimed_line,
 )
@@ -75,6 +76,8 @@ class Progress:
         self._folder = ""
         self._start: tuple[float, float] | None = None
         self._first_step: tuple[int, float] | None = None
+        self._last_step = self._gradient_bytes = 0
+        self._losses: list[float] = []
         self._sent_before = 0
         self._planning = 0.0
         self._print_at, self._send_at = _FIRST_LINE, 0.0
@@ -151,6 +154,9 @@ class Progress:
         if self._first_step is None:
             self._first_step = step, own.elapsed
             own.first_samples, own.first_busy = own.samples, own.busy
+            own_bytes = sum(param.nbytes for param in self._training.params())
+            self._gradient_bytes = own_bytes + self._training.more_bytes()
+        self._last_step = step
         if own.elapsed >= self._send_at:
             self._send_at = own.elapsed + _SEND
             self._send(own)
@@ -162,7 +168,13 @@ class Progress:
             hosts = self._by_host(aligned(self._counters, self._comm.rank, self._history))
             hosts = hosts if self._training.timed else []
             length = self._training.length() if self._leads_host else 0
-            self._say(progress_line(step, length, (length - step) * step_time, hosts))
+            loss = sum(self._losses) / len(self._losses) if self._losses else None
+            self._losses = []
+            self._say(progress_line(step, length, (length - step) * step_time, hosts, loss))
+
+    def see_loss(self, loss: float) -> None:
+        """Note a loss of this rank. A line gives the mean of those since the line before."""
+        self._losses.append(loss)
 
     def _send(self, own: Counters) -> None:
         own.sent = self._sent() - self._sent_before
@@ -212,12 +224,20 @@ class Progress:
         is_split = self._training.method == "split"
         same_samples = is_split or current_launch().same_samples()
         line = closing_line(self._by_host(self._counters), is_split, same_samples)
+        if not is_split and self._first_step is not None:
+            steps = self._last_step - self._first_step[0] + 1
+            line += ddps_bytes_words(self._counters, steps * self._gradient_bytes)
         line = line if self._training.timed else untimed_line(self._counters)
         if self._leads_host:
             current_launch().on_end(
                 Ending(" ".join([line, *warnings]), self._folder, self._names[0])
             )
         return line
+
+    def shares(self) -> list[float]:
+        """Each rank's share of the samples, once the training has ended."""
+        total = sum(each.samples for each in self._counters)
+        return [each.samples / total for each in self._counters] if total else []
 
     def stop(self) -> None:
         """Leave torch.distributed as it was."""

@@ -168,7 +168,10 @@ class RankSink(Sink):
     def evaluation(self, step: int, samples: int, accuracy: float, loss: float) -> None:
         """See `Sink`: nothing."""
 
-    def end(self, steps: int, own_steps: int, samples: int, outcome: str = "") -> None:
+    def end(
+        self, steps: int, own_steps: int, samples: int, outcome: str = "",
+        shares: Sequence[float] = (),
+    ) -> None:  # fmt: skip
         """See `Sink`."""
         self._results(own_steps, samples)
         del self._params  # what is logged later needs no parameters
@@ -323,7 +326,10 @@ class RootSink(RankSink):
                     self._draw(self._events.add_scalar, name, value, step)
             self._draw(self._events.flush)
 
-    def end(self, steps: int, own_steps: int, samples: int, outcome: str = "") -> None:
+    def end(
+        self, steps: int, own_steps: int, samples: int, outcome: str = "",
+        shares: Sequence[float] = (),
+    ) -> None:  # fmt: skip
         """See `Sink`."""
         self._end_time = self._time()  # before the others are waited for
         results = self._results(own_steps, samples)
@@ -335,6 +341,7 @@ class RootSink(RankSink):
             results,
             steps=steps,
             samples=sum(each.samples for each in results),
+            shares=list(shares),
             digest=results[0].digest,
             outcome=outcome,
             agree=not self._should_agree or len({each.digest for each in results} - {""}) <= 1,
