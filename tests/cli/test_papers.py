@@ -21,10 +21,13 @@ from thinwire.wire.store import host_store
 DOCS = Path(__file__).parents[2] / "docs"
 ENTRIES = dict(re.findall(r"^## (.*)\n((?:(?!## ).*\n)+)", (DOCS / "papers.md").read_text(), re.M))
 del ENTRIES["Running the commands"]
+BLOCKS = {name: re.findall(r"```\w+\n(.*)\n```", text) for name, text in ENTRIES.items()}
+COMPARING = ("thinwire compare", "thinwire reproduce")
+COMPARISONS = {name: x for name, lines in BLOCKS.items() for x in lines if x.startswith(COMPARING)}
 LINES = {
     name + ", second line" * place: line
-    for name, text in ENTRIES.items()
-    for place, line in enumerate(re.findall(r"```\w+\n(.*)\n```", text))
+    for name, lines in BLOCKS.items()
+    for place, line in enumerate(x for x in lines if not x.startswith(COMPARING))
 }
 ON_SCRIPTS = [name for name, line in LINES.items() if line.endswith(" train.py")]
 
@@ -40,6 +43,9 @@ latency = "0.1 ms"
 defaults = { link = "100 Mbit/s", flops = "4 GFLOP/s", memory_rate = "8 GB/s" }
 nodes = [{ name = "fast" }, { name = "slow", slowdown = 3 }]
 """
+
+SOONER = {"gTop-k": 3, "LAGS": 3, "Ok-Topk": 2, "DiLoCo": 3, "OD-SGD": 1.7, "ADSP": 5, "ASHL": 5}
+"""How many times sooner than DDP each ends its comparison, at least."""
 
 SMALL_FEDERATION = "--model small --size 16 --rounds 1 --baselines none"
 ON_FILES = {
@@ -70,7 +76,8 @@ def test_an_entry_has_a_table_of_its_abstract_s_claims(name):
 
 
 def test_every_line_has_a_test():
-    assert sorted([*ON_SCRIPTS, *ON_FILES, "LAGS", "SAPS-PSGD", "SAZD"]) == sorted(LINES)
+    assert sorted([*ON_SCRIPTS, *ON_FILES, "LAGS", "SAZD"]) == sorted(LINES)
+    assert sorted([*SOONER, "SAPS-PSGD", "MG-WFBP", "ASTW"]) == sorted(COMPARISONS)
 
 
 def copy_script(folder):
@@ -97,7 +104,7 @@ def train(line, folder):
     """Run a line, whose ranks start as those of `--hosts` do, but with torch imported. Returns the
     saved model's held-out loss, the report's last loss, and the output."""
     copy_script(folder)
-    words = shlex.split(line.replace("--hosts 1 --processes 2", "--out out"))
+    words = shlex.split(line.replace("--processes 2", "--out out"))
     store = host_store("127.0.0.1")
     words += [*SHORT, "--pace=0.003"]
     place = {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1"}
@@ -163,7 +170,7 @@ def test_the_form_for_sgd_fails_that_test_and_says_so(ddp, tmp_path):
     assert saved > 1.04 * ddp[0]
     assert reported == pytest.approx(saved, rel=0.1)
     assert len(re.findall(r"SettingsWarning: .*Take --method gtopk:\S*select=updates", output)) == 1
-    assert re.search("were sent. Warning: GTopK selects from gradients.* Report: ", output)
+    assert re.search("DDP would have sent .*B. Warning: GTopK selects from grad.* Report: ", output)
     assert "Warning: GTopK selects from gradients" in (tmp_path / "out/report.html").read_text()
 
 
@@ -196,7 +203,10 @@ def test_the_line_of_sazd_trains_a_coded_model(thinwire, capsys):
     out, err = capsys.readouterr()
     assert python == "python"
     assert "first batch: all gradients are within" in out + err
-    assert float(out.split()[-1]) > 0.9
+    assert out.count("dies after the first epoch") == 2
+    plain, coded = (float(line.split()[-1]) for line in out.splitlines()[-2:])
+    assert coded == pytest.approx(plain, abs=0.01)
+    assert coded > 0.9
 
 
 def test_the_examples_replace_nothing_and_need_no_pillow(thinwire, tmp_path, monkeypatch):
@@ -225,11 +235,37 @@ def test_the_line_of_lags_trains_in_the_paper_s_form(tmp_path, tmp_path_factory)
 
 @pytest.mark.slow
 def test_the_line_of_saps_is_sooner_with_chosen_peers(thinwire, tmp_path):
-    code, out, err = thinwire(*shlex.split(LINES["SAPS-PSGD"])[1:], "--out", "out")
+    code, out, err = thinwire(*shlex.split(COMPARISONS["SAPS-PSGD"])[1:], "--out", "out")
     assert code == 0, out + err
     chosen, random = json.loads((tmp_path / "out/summary.json").read_text())["methods"]
     assert "random" in random["label"]
     assert 1.5 * chosen["time_to_target"]["mean"] < random["time_to_target"]["mean"]
+
+
+def compared(name, thinwire, folder):
+    """The last lines of a system's comparison with one seed, and its rows by method."""
+    thinwire("reproduce", "--examples")
+    code, out, err = thinwire(*shlex.split(COMPARISONS[name])[1:], "--seeds", "1", "--out", "out")
+    assert code == 0, out + err
+    rows = json.loads((folder / "out/summary.json").read_text())["methods"]
+    return " ".join(out.partition("final")[2].split()), rows
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SOONER)
+def test_a_comparison_ends_with_the_method_beside_ddp(name, thinwire, tmp_path):
+    ending, (ddp, *_, own) = compared(name, thinwire, tmp_path)
+    assert SOONER[name] * own["time_to_target"]["mean"] < ddp["time_to_target"]["mean"]
+    assert re.search(r"sooner than plain DDP[^:]*\. Report: \S+$", ending), ending
+
+
+@pytest.mark.slow
+def test_astw_sends_less_than_fedavg_beside_it(thinwire, tmp_path):
+    _, (fedavg, astw) = compared("ASTW", thinwire, tmp_path)
+    assert (
+        astw["bytes_per_worker_and_step"]["mean"]
+        < 0.85 * fedavg["bytes_per_worker_and_step"]["mean"]
+    )
 
 
 def test_the_product_has_one_description():

@@ -17,7 +17,7 @@ import thinwire as tw
 from thinwire.loop.auto._bare import BareName
 from thinwire.loop.core._running import running
 from thinwire.methods import METHODS
-from thinwire.methods._fitting import RULES, name_of
+from thinwire.methods._fitting import PAPERS_FORMS, RULES, name_of
 from thinwire.report import read_record
 from thinwire.report.verdict import cautions
 
@@ -62,7 +62,10 @@ def test_the_line_repeats_the_run_and_spells_the_published_form(name, hooked):
     assert method == again != METHODS[name]()
     assert weights == same or not method.traits.synchronous
     assert bool(published) == (name != "continuous")  # which is no paper's method
-    assert not published or train(**arguments(published[:-1]))[0] == METHODS[name]()
+    if published:
+        settings = arguments(published[:-1])
+        kind = METHODS[settings.pop("method")]
+        assert kind(**settings) == kind(**PAPERS_FORMS[kind])
 
 
 def test_a_longer_training_exchanges_less_and_the_ranks_agree_on_the_shortest():

@@ -6,9 +6,10 @@ from dataclasses import replace
 import pytest
 import torch
 
+from thinwire._base.advice import method_words
 from thinwire.errors import InputError
-from thinwire.methods import ADSP, ASHL, SSGD, GTopK, TopK, build_method
-from thinwire.methods._fitting import RULES, Facts, fitted, fitted_line
+from thinwire.methods import ADSP, ASHL, LAGS, ODSGD, SSGD, GTopK, TopK, build_method
+from thinwire.methods._fitting import RULES, Facts, fitted, fitted_line, name_of
 from thinwire.methods.harm import Cautions
 from thinwire.methods.table import method_from_repr
 
@@ -71,7 +72,15 @@ def test_lr_scale_is_refused_without_local_steps(name, settings):
         build_method(name, settings | {"lr_scale": 2})
 
 
-@pytest.mark.parametrize(("steps", "differs"), [(400, False), (40_000, True)])
-def test_the_line_names_the_paper_s_form_only_if_that_differs(steps, differs):
-    facts = Facts(ranks=2, steps=steps, optimizer="SGD")
-    assert ("paper's form" in fitted_line(fitted(ADSP, facts), facts)) == differs
+@pytest.mark.parametrize(
+    ("kind", "form"),
+    [
+        (LAGS, {"density": 0.001, "adaptive": True}),
+        (ODSGD, {"warmup": 200, "local_momentum": 0}),
+        (ADSP, {"check": 60, "commits": 1, "floor": 10}),
+    ],
+)
+def test_the_line_names_the_paper_s_form_and_not_the_defaults(kind, form):
+    facts = Facts(ranks=2, steps=400, optimizer="SGD")
+    words = method_words(name_of(kind), **form)
+    assert fitted_line(fitted(kind, facts), facts).endswith(f"(the paper's form is {words})")

@@ -8,6 +8,7 @@ import pytest
 
 from thinwire.reproduce import load_reproduction, mgwfbp
 from thinwire.reproduce.mgwfbp import CASES, SCHEDULES
+from thinwire.reproduce.render import report
 
 
 @pytest.mark.slow
@@ -19,6 +20,7 @@ def test_iterations_that_were_not_fitted_are_near_the_published_in_the_median():
     off = [abs(c.ours / c.published - 1) for c in cells if c.kind == "predicted" and c.published]
     assert statistics.median(off) < 0.15
     assert result.exit_code == 0
+    assert "1.17 times as fast as a message for each tensor" in report(result).renderables[-1].plain
 
 
 def test_the_fitted_constant_makes_one_message_right_in_the_mean():

@@ -34,7 +34,8 @@ def method_words(name: str, **settings: Any) -> str:
     >>> advise_flags(False)
     """
     arguments = {"method": name, **settings}
+    flags = {key: str(x).lower() if isinstance(x, bool) else x for key, x in settings.items()}
     return worded(
         code=", ".join(f"{key}={value!r}" for key, value in arguments.items()).replace("'", '"'),
-        flags=":".join([f"--method {name}", *(f"{key}={x}" for key, x in settings.items())]),
+        flags=":".join([f"--method {name}", *(f"{key}={x}" for key, x in flags.items())]),
     )

@@ -204,6 +204,20 @@ RULES: dict[type[Method], Callable[[Facts], Settings]] = {
 }
 """For two ranks or more. Each gives at least one setting, or its line would be a bare name."""
 
+PAPERS_FORMS: dict[type[Method], Settings] = {
+    TopK: {"density": 0.01},
+    GTopK: {"density": 0.001},
+    OkTopk: {"density": 0.01},
+    LAGS: {"density": 0.001, "adaptive": True},
+    SAPS: {"density": 0.01},
+    ODSGD: {"warmup": 200, "local_momentum": 0},
+    ADSP: {"check": 60, "commits": 1, "floor": 10},
+    ASHL: {"variant": "released"},
+    DiLoCo: {"every": 500},
+}
+"""The settings that give each method as it was published, with the authors' code where the paper
+leaves one open. The classes' defaults suit shorter trainings."""
+
 FOLLOW_LINK = (ADSP, ASHL)
 """The methods whose rules read `Facts.slow_link`."""
 
@@ -236,11 +250,8 @@ def fitted_line(method: Method, facts: Facts) -> str:
     length = f"a schedule of {facts.steps} steps or epochs" if facts.steps else "an unknown length"
     ranks = f"{facts.ranks} ranks on a slow link" if facts.slow_link else f"{facts.ranks} ranks"
     training = ", ".join(filter(None, [facts.optimizer, f"{ranks} and {length}"]))
-    key = next(iter(settings))
-    published = method_words(name, **{key: getattr(kind, key)})
-    words = method_words(name, **settings)
-    is_published = kind is not Continuous and words != published
-    remark = f" (the paper's form is {published})" if is_published else ""
+    words, form = method_words(name, **settings), PAPERS_FORMS.get(kind)
+    remark = f" (the paper's form is {method_words(name, **form)})" if form else ""
     return f"for {training}, {name} runs as {words}{remark}"
 
 

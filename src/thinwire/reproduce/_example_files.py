@@ -109,6 +109,7 @@ _EXAMPLES: dict[str, tuple[str, Callable[[Path], None]]] = {
     ),
     "text.txt": ("its text, from Shakespeare's plays", _write_text),
     "coded.py": ("a training with a coded layer", partial(_copy, "reproduce/_examples/coded.py")),
+    "equal.toml": ("a cluster of equal hosts", partial(_copy, "reproduce/_examples/equal.toml")),
     "mine.py": ("a model to time and plan", partial(_copy, "reproduce/_examples/mine.py")),
     "mine.toml": ("a scenario of cameras", partial(_copy, "placement/scenarios/cameras.toml")),
     "sweep.csv": ("ResNet-50 on a V100, as the authors of Zeus measured it", _write_sweep),

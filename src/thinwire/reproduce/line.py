@@ -150,6 +150,7 @@ class Result:
         lines: in the order in which they are to be read, those of a section together.
         notes: what was assumed and what was fitted, a sentence or more each.
         untested: claims of the publication that no line tests, a phrase each.
+        summary: the main result beside its baselines, in a sentence that is printed last.
     """
 
     name: str
@@ -158,6 +159,7 @@ class Result:
     lines: tuple[Line, ...]
     notes: tuple[str, ...] = ()
     untested: tuple[str, ...] = ()
+    summary: str = ""
 
     def __post_init__(self) -> None:
         seen: dict[tuple[str, str], None] = {}

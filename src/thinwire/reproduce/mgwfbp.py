@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from typing import ClassVar
 
@@ -132,7 +132,12 @@ class MGWFBPPaper:
         host = fit_host(_FITTED)
         cells = list(_cells(host))
         lines = (*_simulated(), *cells, *resting_on("formula", _errors(cells)), *_gains(host))
-        return result_of(self, lines, _notes(host))
+        summary = (
+            f"On {_SIMULATED} simulated machines, merging makes ResNet-50 {lines[0].ours:.2f} "
+            f"times as fast as a message for each tensor, and {lines[1].ours:.2f} times as fast "
+            "as one message."
+        )
+        return replace(result_of(self, lines, _notes(host)), summary=summary)
 
 
 @cache

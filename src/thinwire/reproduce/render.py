@@ -47,7 +47,8 @@ def report(result: Result) -> RenderableType:
     parts += [Text(), Text(f"{KIND_WORDS}.", style="dim"), Text(f"{BASIS_WORDS}.", style="dim")]
     parts += [Text(f"- {note}") for note in result.notes]
     parts += [Text(), *map(Text, evidence(result)), Text(verdict(result), style="bold")]
-    return Group(*parts, *(Text(f"- {text}") for text in failures(result)))
+    parts += [Text(f"- {text}") for text in failures(result)]
+    return Group(*parts, *([Text(result.summary, style="bold")] if result.summary else []))
 
 
 def evidence(result: Result) -> list[str]:
