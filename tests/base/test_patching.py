@@ -142,7 +142,7 @@ def test_a_module_that_is_loaded_later_or_has_grown_is_searched_too(lib, monkeyp
 
 def test_only_what_the_registry_lists_is_patched():
     with pytest.raises(AssertionError, match="not in the registry"):
-        patch("torch.load", print)
+        patch("torch.linspace", print)
 
 
 def test_no_file_patches_in_another_way():
