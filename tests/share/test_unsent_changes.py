@@ -18,12 +18,51 @@ from thinwire.share._script.following import (
 )
 from thinwire.share._script.globals import is_of_script
 from thinwire.share._script.marks import name_of
-from thinwire.share._script.placeholders import refusing_placeholders
+from thinwire.share._script.placeholders import original_of, refusing_placeholders
 from thinwire.share._script.state import State
+
+LIBRARY = """
+import io, threading
+class Node:
+    def __init__(self, value):
+        self._val = value
+        self._lock = threading.Lock()
+class Tree:
+    "Keeps each value in a node, as OmegaConf does."
+    def __init__(self, **values):
+        vars(self)["_content"] = {name: Node(value) for name, value in values.items()}
+    def __getattr__(self, name):
+        if name not in vars(self).get("_content", ()):
+            raise AttributeError(name)
+        assert isinstance(self._content[name], Node)
+        return self._content[name]._val
+    def __setattr__(self, name, value):
+        self._content[name]._val = value
+class Slots:
+    __slots__ = ("value", "unset")
+    def __init__(self, value):
+        self.value = value
+class Twice(dict):
+    "Has each value as an attribute too, as Diffusers' settings do."
+    def __init__(self, **values):
+        super().__init__(values)
+        vars(self).update(values)
+class ReadOnly(dict):
+    __setitem__ = None
+class Writer:
+    def __init__(self):
+        self.file, self.count = io.StringIO(), 0
+"""
+library = {"__name__": "library"}
+exec(LIBRARY, library)
 
 SCRIPT = """
 import functools, re, string, torch
+from types import SimpleNamespace as Names
 from torch import nn
+from torch.distributions import Independent, Laplace, Normal
+def nested(kind, depth):
+    return kind(a=nested(kind, depth - 1)) if depth else 1
 def by_closure(n):
     return lambda: n
 def by_default(n):
@@ -49,7 +88,7 @@ net.x = {start}
 
 class Hosts:
     def __init__(self, start, use):
-        self.first, self.joiner = ({"__name__": "__main__"} for _ in range(2))
+        self.first, self.joiner = (library | {"__name__": "__main__"} for _ in range(2))
         for names in (self.first, self.joiner):
             exec(SCRIPT.format(start=start, use=use), names)
         self.state = State({"": self.first["net"]})
@@ -88,6 +127,7 @@ class Hosts:
         ("re.compile('a')", "re.compile('b')", "x.pattern"),
         ("re.compile('a').findall", "re.compile('b').findall", "x('a')"),
         ("torch.float32", "torch.float16", "torch.ones(1).to(x).dtype"),
+        ("Normal(0.0, 1.0)", "Laplace(0.0, 1.0)", "x.entropy()"),
     ],
 )
 def test_a_value_that_cannot_travel_is_named_until_the_script_takes_it_back(
@@ -119,10 +159,49 @@ def test_so_is_a_global_function_or_a_method(name):
         ("net.y = 1", "del net.y", "hasattr(self, 'y')"),
         ("None", "net.x = echo", "x is None, bool(x)"),
         ("[]", "net.x += [0.5] * 9000", "1"),
+        ("Normal(0.0, 1.0)", "net.x.scale = torch.tensor(2.0)", "x.entropy()"),
+        ("Independent(Normal(torch.ones(2), 1.0), 1)", "net.x.base_dist.loc.add_(1)", "x.mean[0]"),
+        ("(0, Normal(0.0, 1.0))", "net.x[1].scale.fill_(3)", "x[1].entropy()"),
+        ("nested(Tree, 4)", "net.x.a.a.a.a = 2", "x.a.a.a.a"),
+        ("nested(Names, 6)", "net.x.a.a.a.a.a.a = 2", "x.a.a.a.a.a.a"),
+        ("Tree(a=[Node(1)], b='x')", "net.x = Tree(a=[Node(2)], b='y')", "x.a[0]._val, x.b"),
+        ("None; cfg = Tree(a=1)", "cfg.a = 2", "cfg.a"),
+        ("net.y = Tree(a=1)", "net.x = net.y = Tree(a=2)", "x.a, self.y.a"),
+        ("Slots(1)", "net.x.value = 2", "x.value"),
+        ("Node(Twice(a=1))", "net.x._val = Twice(a=2)", "x._val.a"),
+        ("Node(nn.Dropout(0.1))", "net.x._val.p = 0.2", "x._val.p"),
+        (
+            "torch.optim.lr_scheduler.StepLR(torch.optim.SGD(net.parameters(), 0.5), 1)",
+            "net.x.optimizer.step(); net.x.step()",
+            "x.last_epoch, x.optimizer.param_groups[0]['lr']",
+        ),
     ],
 )
 def test_a_change_that_travels_or_that_no_pass_uses_keeps_the_joiner(start, change, use):
     assert Hosts(start, use).agree_after(change)
+
+
+@pytest.mark.parametrize(
+    ("start", "change", "use", "name"),
+    [
+        ("Tree(a=1)", "net.x = Tree(a=1, b=2)", "x.b", "x.b"),
+        ("Node(torch.ones(20_000))", "net.x._val = torch.zeros(20_000)", "x._val.sum()", "x"),
+        ("Node(ReadOnly(a=1))", "net.x._val = ReadOnly(a=2)", "x._val['a']", "x.a"),
+        ("[Node(1), Node(2)]; net.y = net.x[0]", "net.y = net.x[1]", "self.y._val", "y"),
+    ],
+)
+def test_a_change_in_a_librarys_object_that_cannot_travel_is_named(start, change, use, name):
+    with pytest.raises(UndividableError, match=f"has changed {name},"):
+        Hosts(start, use).agree_after(change)
+
+
+def test_a_joiner_keeps_its_own_writers_handles_and_tokens():
+    start = "Tree(writer=Writer(), handle=id(net), token='a')"
+    hosts = Hosts(start, "1")
+    assert hosts.agree_after("net.x.writer.count += 1; net.x.token = 'secret'")
+    own = hosts.joiner["net"]
+    assert (own.x.writer.count, own.x.handle) == (0, id(own))
+    assert original_of(own.x.token) == "a"
 
 
 def test_a_module_is_a_library_if_a_record_lists_its_file(tmp_path, monkeypatch, request):

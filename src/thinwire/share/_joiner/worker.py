@@ -27,7 +27,7 @@ from thinwire.share._script.following import (
     hide_if_outdated,
     set_statistics,
 )
-from thinwire.share._script.marks import Items, Path, name_of
+from thinwire.share._script.marks import Items, Kept, Path, name_of
 from thinwire.share._script.placeholders import refusing_placeholders, unfollowed
 from thinwire.share._script.reading import HOOKS
 from thinwire.share._script.state import State
@@ -394,6 +394,12 @@ class Worker:
         ):
             task.rehearse(self)
         before = self.state
+        # A library's object computes such a cache again, and from the first host's values.
+        before.restore(
+            path
+            for path, mark in before.changes().items()
+            if path[:-1] in before.inner and isinstance(mark, Kept) and path not in before.marks
+        )
         self.read_state()
         changes = before.changes(self.state)
         self._own_paths = {path for path, mark in changes.items() if isinstance(mark, Items)}

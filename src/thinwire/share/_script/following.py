@@ -19,6 +19,7 @@ from thinwire._base import log
 from thinwire.share._errors import MalformedError, UndividableError
 from thinwire.share._script.consumables import Consumable, is_consumable
 from thinwire.share._script.fingerprints import CONTAINERS, fingerprint_of, hooks_of, plain_bytes
+from thinwire.share._script.libraries import Alias
 from thinwire.share._script.marks import (
     SMALL,
     Absent,
@@ -32,7 +33,7 @@ from thinwire.share._script.marks import (
     differences,
     name_of,
 )
-from thinwire.share._script.placeholders import Placeholder, original_of
+from thinwire.share._script.placeholders import Placeholder, original_of, unfollowed
 from thinwire.share._script.reading import HOOKS
 from thinwire.share._script.rounding import (
     WeightSketch,
@@ -74,11 +75,13 @@ class Unsent:
 
     Attributes:
         is_first: See `History.is_first`.
+        alias: Set if the first host has the same object at another path too.
     """
 
     fingerprint: bytes | None
     is_true: bool
     is_first: bool
+    alias: Alias | None = None
 
 
 @dataclass
@@ -156,7 +159,7 @@ class History:
         mark = state.marks.get(path, Absent)
         if not (_can_travel(mark) or (path in self.changed and _is_small_data(state, path))):
             return False
-        if isinstance(mark, str) and str(path[-1]).lower().endswith("token"):
+        if isinstance(mark, str) and name_of(path).lower().endswith("token"):
             return False
         if path in self.changed or path[-1] == "training" or isinstance(mark, Consumable):
             return True
@@ -166,6 +169,8 @@ class History:
             return False
         if isinstance(mark, Kept):
             return not state.is_data(path)
+        if path[:-1] in state.inner and not (isinstance(mark, Array) or mark is Absent):
+            return False  # a library's number may be a handle, or the id of a process
         if path[:2] in state.attached:
             return False  # how a quantised weight is packed goes by the device
         is_progress = path[:2] == ("<trainer>", "state") or path[0].startswith("<fit_loop")
@@ -201,7 +206,8 @@ def _unsent(state: State, path: Path, is_first: bool = False) -> Unsent:
     with log.tolerating(f"describing {name_of(path)}"):  # which runs a library's own code
         fingerprint = fingerprint_of(value)
     is_true = not isinstance(value, CONTAINERS) or bool(value)
-    return Unsent(fingerprint, is_true, is_first)
+    identity = state.identities.get(path)
+    return Unsent(fingerprint, is_true, is_first, identity if type(identity) is Alias else None)
 
 
 def _is_bookkeeping(path: Path) -> bool:
@@ -339,7 +345,8 @@ class Follower:
         changes = Changes(statistics=flat_statistics(state))
         for path in self._outdated(state, history):
             mark = state.marks.get(path, Absent)
-            if mark is Absent and (
+            is_unknown = mark is Absent and path not in state.identities
+            if is_unknown and (
                 state.holder(path[:-1]) is Absent or isinstance(state.get(path), torch.Tensor)
             ):
                 self._frozen.pop(path, None)
@@ -390,7 +397,10 @@ def apply_changes(state: State, changes: Changes) -> None:
             value = np.array(value)  # a pickled array may be read-only
         elif isinstance(value, Consumable):  # a pass that would use it must meet a guard
             value = present if is_consumable(present) else iter(())
-        state.put(path, value)
+        try:
+            state.put(path, value)
+        except Exception as error:  # a library's own dict may refuse any write
+            raise unfollowed(name_of(path)) from error
     for path, blocks in changes.blocks.items():
         tensor = plain_data(state.get(path))
         content = as_bytes(tensor)
@@ -413,10 +423,13 @@ def hide_if_outdated(state: State, path: Path, unsent: Unsent) -> bool:
     holder = state.holder(path[:-1])
     if holder is Absent or isinstance(holder, tuple):
         return False
-    is_outdated = (
-        unsent.fingerprint is None or _unsent(state, path).fingerprint != unsent.fingerprint
-    )
     present = state.get(path)
+    if unsent.alias:
+        is_same = original_of(present) is original_of(state.get(unsent.alias.path))
+        is_outdated = not is_same or type(original_of(present)).__qualname__ != unsent.alias.kind
+    else:
+        own = _unsent(state, path).fingerprint
+        is_outdated = unsent.fingerprint is None or own != unsent.fingerprint
     if isinstance(holder, type):  # so that a static method stays one
         present = inspect.getattr_static(holder, path[-1], Absent)
     # A list keeps its length, so that it fits again if the script takes the new item out.

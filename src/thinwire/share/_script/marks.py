@@ -43,6 +43,9 @@ _MAX_NESTED = 1 << 10
 _NESTED = (list, dict, set)
 _DATA = (*PLAIN, *_NESTED, tuple, np.generic, np.ndarray)
 
+_UNWRITTEN = ("", "<__main__>", "cell_contents", "_content", "_val")
+"""The parts of a path that no user writes. The last two are OmegaConf's."""
+
 GENERATORS = (random.Random, np.random.RandomState, np.random.Generator, torch.Generator)
 
 
@@ -484,6 +487,4 @@ def is_plain(value: Any) -> bool:
 
 def name_of(path: Path) -> str:
     """A path as the user would write it."""
-    return ".".join(
-        str(part).strip("<>") for part in path if part not in ("", "<__main__>", "cell_contents")
-    )
+    return ".".join(str(part).strip("<>") for part in path if part not in _UNWRITTEN)

@@ -13,10 +13,14 @@ from collections.abc import Iterator
 from typing import Any, NoReturn, Self
 
 from thinwire.share._errors import UndividableError
+from thinwire.share._script.devices import is_out_of_memory
 from thinwire.share._script.globals import is_of_script
 
 _used: list[str] = []
 """The names of the placeholders that the present pass has used. A joiner runs one at a time."""
+
+_inspected: list[str] = []
+"""The last one whose class or private attribute a library has asked for, as a rule harmlessly."""
 
 
 def unfollowed(name: str) -> UndividableError:
@@ -51,6 +55,10 @@ class Placeholder:
     __eq__ = __enter__ = __exit__ = __fspath__ = _refuse
     __hash__ = object.__hash__
 
+    def _note_inspection(self) -> None:
+        if not str(sys._getframe(2).f_globals.get("__name__")).startswith("thinwire."):
+            _inspected[:] = [self._name_of_path]
+
     def __str__(self) -> str:
         self._refuse()
 
@@ -62,12 +70,15 @@ class Placeholder:
 
     def __getattribute__(self, name: str) -> Any:
         # Libraries run `isinstance` over all attributes. The script's own test decides something.
-        if name == "__class__" and is_of_script(sys._getframe(1).f_globals.get("__name__")):
-            self._refuse()
+        if name == "__class__":
+            if is_of_script(sys._getframe(1).f_globals.get("__name__")):
+                self._refuse()
+            self._note_inspection()
         return object.__getattribute__(self, name)
 
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_"):  # as when torch asks each argument whether it is a tensor's kin
+            self._note_inspection()
             raise AttributeError(name)
         self._refuse()
 
@@ -85,6 +96,7 @@ def refusing_placeholders(names: list[str]) -> Iterator[None]:
         names: Those of the placeholders that lie in the model.
     """
     _used.clear()
+    _inspected.clear()
     try:
         yield
     except Exception as error:
@@ -92,6 +104,9 @@ def refusing_placeholders(names: list[str]) -> Iterator[None]:
         is_complaint = isinstance(error, TypeError | ValueError | RuntimeError)
         if names and is_complaint and Placeholder.__name__ in str(error):
             _used.append(" or ".join(names))
+        is_ours = type(error).__module__.startswith("thinwire.")
+        if not (is_ours or is_out_of_memory(error)):
+            _used.extend(_inspected)  # as when a library asserts the class of what it holds
         if not _used:
             raise
     if _used:

@@ -35,6 +35,15 @@ from thinwire.share._script.globals import (
     may_collect,
     methods_of,
 )
+from thinwire.share._script.libraries import (
+    FRAMEWORKS,
+    MAX_OBJECTS,
+    Alias,
+    followed_attributes,
+    is_bulky,
+    is_service,
+    may_enter,
+)
 from thinwire.share._script.marks import (
     GENERATORS,
     MAX_ITEMS,
@@ -57,14 +66,17 @@ from thinwire.share._script.trees import PLAIN, plain_data
 from thinwire.share._script.views import Views, has_lasting_view
 
 _MAX_RESTORED = 1 << 18
-_MAX_DEPTH = 5
+_USUAL_DEPTH = 5
+"""What lies deeper is read as sparingly as a library's object is."""
+
+_MAX_DEPTH = 32
 _BATCH = 256
 """Attributes whose marks are made anew when one of them changes."""
 
 _MAX_UPDATES = 64
 """Readings in a row that build on a snapshot. Another thread may have written while it was made."""
 
-_RENEWED = ("objects", "_memory", "_contents", "_leaves", "_holders", "_settings")
+_RENEWED = ("objects", "_memory", "_contents", "_leaves", "_holders")
 """The tables to which an update writes. It shares all others with the earlier reading."""
 
 HOOKS = "<hooks>"
@@ -74,7 +86,7 @@ OUTSIDE = "<module "
 _FUNCTIONS = (types.FunctionType, types.BuiltinFunctionType, types.MethodType, functools.partial)
 _ATOMS = frozenset(PLAIN)
 _LEAVES = (*PLAIN, list, tuple, torch.Tensor, np.ndarray, np.number, Enum)
-_FRAMEWORKS = ("torch.", "transformers.", "accelerate.", "lightning.", "pytorch_lightning.")
+_CONTAINERS = (list, tuple, set, dict, deque)
 _GLOBAL_RANDOM = getattr(random.random, "__self__", None)
 _LIGHTNING_PROGRESS = (
     "fit_loop.epoch_progress.current",
@@ -129,6 +141,8 @@ class Reading:
         objects: For each mark that isn't the value itself, the tensor or container.
         identities: For each function or other object, what changes when the script replaces it.
             That is only the class where the object's contents have marks. These keep nothing alive.
+        inner: The paths of the libraries' objects that were entered, and of all holders in them.
+            Each has the path of its outermost such object.
         stateful: The paths of the objects that have a `state_dict` and no marks, as optimizers do.
         trained: The parameters that need gradients, each once.
         frozen: The other parameters, also those of modules outside the model.
@@ -177,6 +191,7 @@ class Reading:
         self._marks: dict[Path, Any] = {}
         self.objects: dict[Path, Any] = {}
         self.identities: dict[Path, object] = {}
+        self.inner: dict[Path, Path] = {}
         self.stateful: list[Path] = []
         self.trained: dict[Path, torch.Tensor] = {}
         self.modules: dict[str, nn.Module] = {}
@@ -190,7 +205,8 @@ class Reading:
         self._contents: dict[Path, Any] = {}
         self._leaves: dict[Path, Any] = {}  # whose marks may change while they stay the same object
         self._seen: set[int] = set(map(id, self.roots.values()))
-        self._settings: set[int] = set()
+        self._aliases: dict[int, Alias] = {}  # of the objects whose attributes have marks
+        self._num_inner: Counter[Path] = Counter()
         self._visited: set[nn.Module] = set()
         self._outside: dict[str, nn.Module] = {}
         self._flat: dict[Path, FlatAttributes] = {}
@@ -364,15 +380,18 @@ class Reading:
         elif type(value) is Placeholder:
             self._add(path, original_of(value))
         elif is_consumable(value):
-            self._mark(path, value, Consumable())
+            if path[:-1] not in self.inner:  # a library may not take a guard in its place
+                self._mark(path, value, Consumable())
+        elif path[:-1] in self.inner and is_bulky(value):
+            self._add_identity(path, value)
         elif type(value) in (dict, list):
             self._add_container(path, value)
         elif type(value) is torch.device:
             return
         elif type(value) is torch.dtype:
             self.identities[path] = value
-        elif id(value) in self._settings:
-            self.identities[path] = type(value)
+        elif id(value) in self._aliases:
+            self.identities[path] = self._aliases[id(value)]
         elif isinstance(value, torch.Tensor):
             # A global name that the code mentions may be the script's loss.
             is_foreign = path[0].startswith("<") and value.requires_grad
@@ -383,7 +402,7 @@ class Reading:
         elif isinstance(value, np.ndarray):
             if not value.dtype.hasobject:
                 self._mark(path, value, Array(value))
-        elif isinstance(value, list | tuple | set | dict | deque):
+        elif isinstance(value, _CONTAINERS):
             self._add_container(path, value)
         elif isinstance(value, nn.Module):
             self.identities[path] = Identity(value)
@@ -399,7 +418,9 @@ class Reading:
         elif isinstance(value, _FUNCTIONS):
             self._mark(path, value, Code(code_name(value)))
             self.identities[path] = Identity(value)
-            self._add_function(name_of(path), value)
+            # Callbacks would lead from one library's object to the next, past any limit.
+            if not (isinstance(value, types.MethodType) and path[:-1] in self.inner):
+                self._add_function(name_of(path), value)
         elif isinstance(value, GENERATORS):
             with contextlib.suppress(NotImplementedError):  # the system's has no position
                 self._mark(path, value, Drawn(value))
@@ -413,24 +434,55 @@ class Reading:
                 self._add_namespace(path, value)
         elif is_table(value):
             self._mark(path, value, Items(value, self._memo.digests))
-        elif holds_settings(type(value)) or path[:2] in self.attached:
-            self.identities[path] = type(value)
-            self._descend(path, value, getattr(value, "__dict__", {}).items())
-            self._add_class(type(value))
-            if id(value) in self._seen:
-                self._settings.add(id(value))
+        elif path[:2] in self.attached or _holds_settings(path, type(value)):
+            self._add_object(path, value, is_library=False)
         else:
-            self._add_opaque(path, value)
+            self._add_library_object(path, value)
 
-    def _add_opaque(self, path: Path, value: Any) -> None:
-        """A library's object, into which no reading looks."""
+    def _add_library_object(self, path: Path, value: Any) -> None:
         kind = type(value)
-        # Under a private name, a framework keeps its caches and its way back to its Trainer.
-        if not (str(path[-1]).startswith("_") and str(kind.__module__).startswith(_FRAMEWORKS)):
-            self.identities[path] = Identity(value)
+        is_inner = path[:-1] in self.inner
         is_loader = hasattr(kind, "__iter__")
-        if hasattr(kind, "state_dict") and not is_loader and isinstance(path[-1], str):
+        has_state = hasattr(kind, "state_dict") and not is_loader and isinstance(path[-1], str)
+        if has_state and not is_inner:
             self.stateful.append(path)
+        # A Trainer's step is stopped before it uses such an object.
+        is_guarded = has_state and not is_inner and "<trainer>" in self.roots
+        if not is_guarded and may_enter(value):
+            return self._add_object(path, value, is_library=True)
+        # Under a private name, a framework keeps its caches and its way back to its Trainer.
+        is_private = str(path[-1]).startswith("_") and str(kind.__module__).startswith(FRAMEWORKS)
+        if not (is_private or (is_inner and (is_service(kind) or kind.__module__ == "_thread"))):
+            self._add_identity(path, value)
+
+    def _add_identity(self, path: Path, value: Any) -> None:
+        """A value into which no reading looks."""
+        self.identities[path] = Identity(value)
+
+    def _add_object(self, path: Path, value: Any, is_library: bool) -> None:
+        is_root = id(value) in self._seen
+        if not (is_root or self._has_room(path)):
+            return self._add_identity(path, value)
+        self.identities[path] = type(value)
+        if not is_root:
+            self._enter(value)
+            self._aliases[id(value)] = Alias(type(value).__qualname__, path)
+            self._note_inner(path, is_library)
+            self._add_excerpt(path, value, functools.partial(followed_attributes, value))
+        self._add_class(type(value))
+
+    def _has_room(self, path: Path) -> bool:
+        """Whether a holder at this path may still be entered."""
+        outermost = self.inner.get(path[:-1])
+        if outermost is None:
+            return True
+        return len(path) < _MAX_DEPTH and self._num_inner[outermost] < MAX_OBJECTS
+
+    def _note_inner(self, path: Path, is_library: bool = False) -> None:
+        outermost = self.inner.get(path[:-1])
+        if outermost is not None or is_library or len(path) >= _USUAL_DEPTH:
+            self.inner[path] = outermost or path
+            self._num_inner[outermost or path] += 1
 
     def _add_namespace(self, path: Path, holder: type | types.ModuleType) -> None:
         """One of the script's own classes or Python modules."""
@@ -458,8 +510,17 @@ class Reading:
             )
         # A list may also hide a teacher from torch, or hold the functions of a loss.
         has_values = type(container) is list and isinstance(first, torch.Tensor | np.ndarray)
-        if is_short and (callable(first) or has_values):
+        if is_short and (callable(first) or has_values or self._has_holders(path, container)):
             self._descend(path, container, enumerate(container))
+
+    def _has_holders(self, path: Path, container: Any) -> bool:
+        """Whether a list or a tuple has objects. Nested data has a digest, and travels whole."""
+        if not isinstance(container, list | tuple):
+            return False
+        kinds = set(map(type, container)) - _ATOMS
+        if dict in kinds and path[:-1] in self.inner:  # such as an optimizer's groups
+            return True
+        return not all(issubclass(kind, _LEAVES + _CONTAINERS) for kind in kinds)
 
     def _add_class(self, cls: type) -> None:
         for base, methods in methods_of(cls):
@@ -521,8 +582,9 @@ class Reading:
             self._add_all((name,), values, items)
 
     def _descend(self, path: Path, holder: Any, items: Iterable[tuple[Any, Any]]) -> None:
-        if id(holder) not in self._seen and len(path) < _MAX_DEPTH:
+        if id(holder) not in self._seen and self._has_room(path):
             self._enter(holder)
+            self._note_inner(path)
             if isinstance(holder, list | tuple):
                 self._places.sequences.append(holder)
             elif isinstance(holder, dict):
@@ -546,6 +608,11 @@ class Reading:
         self.objects[path] = value
         if type(mark) is not Code:
             self._leaves[path] = value
+
+
+def _holds_settings(path: Path, kind: type) -> bool:
+    """OmegaConf describes each value by a dataclass, which is no setting."""
+    return holds_settings(kind) and not (path[-1] == "_metadata" and is_service(kind))
 
 
 def _globals_in(namespace: dict[str, Any], names: Iterable[str]) -> dict[str, Any]:

@@ -23,6 +23,7 @@ from torch import nn
 from thinwire._base.torch_internals import BatchNorm, scripted_attributes
 from thinwire.share._script.adapters import with_adapters
 from thinwire.share._script.bulk import all_equal, shape_of
+from thinwire.share._script.libraries import attributes_of, slots_of
 from thinwire.share._script.marks import (
     SMALL,
     Absent,
@@ -120,6 +121,8 @@ class State(Reading):
             return holder.get(path[-1], Absent)
         if isinstance(holder, list | tuple):
             return holder[path[-1]] if path[-1] in range(len(holder)) else Absent
+        if path[:-1] in self.inner:  # a library may compute a missing attribute, and keep it
+            return attributes_of(holder).get(path[-1], Absent)
         return getattr(holder, str(path[-1]), Absent)
 
     def put(self, path: Path, value: Any) -> None:
@@ -133,6 +136,8 @@ class State(Reading):
         if isinstance(holder, nn.Module) and not isinstance(holder, _BY_ATTRIBUTE):
             tables = (vars(holder)["_parameters"], vars(holder)["_buffers"])
             holder = next((table for table in tables if key in table), vars(holder))
+        elif slot := slots_of(type(holder)).get(key):
+            return slot.__delete__(holder) if value is Absent else slot.__set__(holder, value)
         elif not isinstance(holder, dict | list | _BY_ATTRIBUTE):
             holder = getattr(holder, "__dict__", {})
         if isinstance(holder, list):
@@ -143,6 +148,8 @@ class State(Reading):
             holder.pop(key, None)
         else:
             holder[key] = value
+            if key in attributes_of(holder):  # Diffusers' settings have each value twice
+                attributes_of(holder)[key] = value
         if len(path) > 2 and path[1] in scripted_attributes(self.holder(path[:1])):
             self.put(path[:-1], holder)  # TorchScript hands out copies of its containers
 
