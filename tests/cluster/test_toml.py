@@ -145,6 +145,7 @@ def test_files_are_found_beside_the_toml(tmp_path: Path):
 
 
 # What is replaced in GOOD, by what, where the error is (a text on its line), what it says.
+LINKED_SITE = "[[sites]]\nname = 's'\n[[links]]\nfrom = 's'\nto = 'b'\nlatency = '2 ms'"
 MISTAKES = [
     ("100 Mbit/s", "100 mb/s", "100 mb/s", "bits or bytes"),
     ('"100 Mbit/s"', "100", "link = 100", "no unit"),
@@ -198,6 +199,7 @@ MISTAKES = [
     ("# one", "[defaults]\nname = 'x' #", "name = 'x'", "unknown key 'name' in defaults"),
     ("# one", "[defaults]\njitter = 3 #", "jitter", "below 1"),
     ("# one", "[[sites]]\nname = 's' #", "name = 's'", "'s' has no node"),
+    ("# one", f"{LINKED_SITE} #", "name = 's'", "'s' has no node"),
     ("# one", "[[sites]]\nname = 's'\nuplink = '0 B/s' #", "uplink", "above 0"),
     ("count = 2", "count = = 2", "count = = 2", "not valid TOML"),
     ("count = 2", "count = 2\ncount = 3", "count = 3", "not valid TOML"),
@@ -403,3 +405,9 @@ def test_servers_that_are_no_names_are_refused_with_their_line():
 def test_the_rate_between_two_nodes_is_the_thinnest_part_of_the_way():
     cluster = cluster_from_toml(SERVED)
     assert cluster.rate(2, 0) == cluster.rate(0, 2) == 12.5e6
+
+
+def test_a_misspelt_site_is_named_although_a_link_has_the_right_name():
+    text = GOOD.replace("count = 2", "site = 'S'") + LINKED_SITE
+    with pytest.raises(InputError, match=f":{line(text, 'site = ')}: .* unknown site, 'S'"):
+        cluster_from_toml(text)

@@ -197,11 +197,7 @@ def _cluster(top: Table) -> ClusterFile:
     default_latency = top.need(
         "latency", link_latency, 'latency is missing: add the one-way latency, latency = "0.3 ms"'
     )
-    for key in ("rates", "latencies"):
-        if (matrix := top.table(key)) is not None:
-            read_matrix(matrix, key, paths)
-    for table in top.tables("links"):
-        _link_entry(table, paths)
+    # Without links first, since a link to a misspelt site would only seem to have no nodes.
     try:
         cluster = Cluster(
             name=top.need("name", text_of, 'name is missing: add name = "office"'),
@@ -209,12 +205,13 @@ def _cluster(top: Table) -> ClusterFile:
             nodes=tuple(nodes),
             sites=sites,
             default_latency=default_latency,
-            links=paths.links(default_latency),
             message_overhead=top.get("message_overhead", parse_time, 0.0),
             latency_jitter=top.get("latency_jitter", number_of, 0.0),
             servers=top.get("servers", _server_names, ()),
             measured_links=top.get("measured_links", _flag, False),
         )
+        _read_links(top, paths)
+        cluster = dataclasses.replace(cluster, links=paths.links(default_latency))
     except FieldError as error:
         match error.path:
             case ("nodes", int(index), str(key)):
@@ -222,6 +219,14 @@ def _cluster(top: Table) -> ClusterFile:
             case path:
                 top.source.fail(path, error)
     return ClusterFile(cluster=cluster, top=top, node_tables=tables, paths=paths)
+
+
+def _read_links(top: Table, paths: Paths) -> None:
+    for key in ("rates", "latencies"):
+        if (matrix := top.table(key)) is not None:
+            read_matrix(matrix, key, paths)
+    for table in top.tables("links"):
+        _link_entry(table, paths)
 
 
 def _server_names(value: object) -> tuple[str, ...]:
