@@ -144,3 +144,23 @@ def test_masks_are_read_without_the_classes_that_are_in_doubt(make):
         ("segmentation",),
         True,
     )
+
+
+@pytest.mark.parametrize(
+    ("top", "copy", "splits", "classes"),
+    [
+        ("chest_xray/", "chest_xray/chest_xray", ["train/", "test/"], ["NORMAL", "PNEUMONIA"]),
+        ("", "brain_tumor_dataset", [""], ["no", "yes"]),
+        ("", "archive/pets", ["train/", "val/"], ["cat", "dog"]),
+    ],
+)
+def test_a_nested_copy_is_named_and_can_be_read(make, tmp_path, top, copy, splits, classes):
+    names = [f"{x}{y}/{x[:2]}{y}{i}.png" for x in splits for y in classes for i in range(5)]
+    files = {place + name: photo(name) for place in (top, f"{copy}/") for name in names}
+    with pytest.raises(LayoutError, match=f": {copy} is a copy of the folders beside") as caught:
+        make("", files)
+    assert f"Give only that subfolder, {tmp_path / copy}\n" in str(caught.value)
+    assert read_images(tmp_path / copy).classes == tuple(classes)
+    (tmp_path / copy / names[0]).unlink()
+    with pytest.raises(LayoutError, match="Move it elsewhere"):
+        read_images(tmp_path)

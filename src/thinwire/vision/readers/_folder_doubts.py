@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import filecmp
 import hashlib
 import math
 import os
@@ -13,6 +14,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from thinwire._base.files import read_text
+from thinwire._base.system.names import slashed
 from thinwire._base.tables import read_sheet
 from thinwire.vision._fingerprints import fingerprints
 from thinwire.vision.images import Record, in_order
@@ -38,6 +40,9 @@ _LEVELS = {"label": "class", "client": "site"}
 _MAX_SHARED = 0.1
 """The share of a folder's photos that may also be in others. Real sets have a few by mistake."""
 
+_MIN_COPIED = 0.9
+"""The share of a nested copy's images that also lie beside it. A download may lack a few."""
+
 
 class _Repeats(NamedTuple):
     """Photos that have several files.
@@ -58,6 +63,35 @@ def doubts(folder: Folder, records: Sequence[Record]) -> Iterator[str]:
     yield from _names_of_other_things(records)
     yield from _unused_tables(folder, records)
     yield from shared_photos(folder, records)
+
+
+def nested_copy(folder: Folder) -> str:
+    """Advice if a subfolder repeats the folders beside it, as in some downloads. Else empty."""
+    images = {tuple(folder.relative(path).split("/")): path for path in folder.images}
+    twins: dict[tuple[str, ...], dict[str, str]] = defaultdict(dict)
+    for parts, path in images.items():
+        # The copy may lie one or two folders deep, and has at least one folder of its own.
+        for start in range(len(parts) - 2):
+            for end in range(start + 1, min(start + 3, len(parts) - 1)):
+                if twin := images.get(parts[:start] + parts[end:]):
+                    twins[parts[:end]][path] = twin
+    for place in sorted(twins, key=lambda place: -len(twins[place])):
+        pairs = list(twins[place].items())
+        size = len(folder.images_under(f"{slashed(folder.root)}/{'/'.join(place)}"))
+        sample = pairs[:: len(pairs) // 8 + 1]
+        if len(pairs) < _MIN_COPIED * size or not all(_have_same_bytes(*x) for x in sample):
+            continue
+        advice = "Move it elsewhere"
+        if size + len(pairs) == len(images):  # so it has all that the others have
+            advice = f"Give only that subfolder, {folder.root.joinpath(*place)}"
+        return f"{'/'.join(place)} is a copy of the folders beside it. {advice}"
+    return ""
+
+
+def _have_same_bytes(path: str, other: str) -> bool:
+    with suppress(OSError):
+        return filecmp.cmp(path, other, shallow=False)
+    return False
 
 
 def _names_of_other_things(records: Sequence[Record]) -> Iterator[str]:

@@ -28,7 +28,7 @@ from thinwire.vision.images import (
 )
 from thinwire.vision.readers import account
 from thinwire.vision.readers._copies import group_copies
-from thinwire.vision.readers._folder_doubts import doubts, shared_photos
+from thinwire.vision.readers._folder_doubts import doubts, nested_copy, shared_photos
 from thinwire.vision.readers._group_doubts import notes_on_chosen_groups
 from thinwire.vision.readers._identities import group_images
 from thinwire.vision.readers._manifest import Manifest
@@ -193,7 +193,7 @@ def _checked(
 def _guessed(
     folder: Folder, path: str, layout: str | None, check_all: _Check, patients_per_site: bool
 ) -> ImageSet:
-    label, masks = folder.chosen.label, folder.chosen.masks
+    label = folder.chosen.label
     if folder.only:
         layout = layout or _LABEL_FILES.get(Path(folder.only).suffix.lower(), "csv")
     found, entries = _entries(folder, layout)
@@ -202,14 +202,12 @@ def _guessed(
     account.check_chosen(folder)
     is_guess = not layout and label != FOLDER
     if found == "folders" and entries and is_guess and folder.rules.notices_unread_labels:
-        account.refuse_guess(folder, [entry.record for entry in entries])
-        if folder.rules.judges_masks_by_content and masks is None:
-            refuse_masks_as_classes(folder, [entry.record for entry in entries])
-        if folder.rules.doubts_folders:
-            _refuse_doubtful_folders(folder, [entry.record for entry in entries])
+        _refuse_guessed_classes(folder, [entry.record for entry in entries])
     elif found == "folders" and folder.rules.doubts_folders:
         for doubt in shared_photos(folder, [entry.record for entry in entries]):
-            folder.notes.append(f"The folders are read as given, but {doubt}.")
+            folder.notes.append(
+                f"The folders are read as given, but {nested_copy(folder) or doubt}."
+            )
     records = check_all(folder, entries)
     lost = losses(folder, entries, records)
     if not any(r.label or r.mask or r.boxes or r.findings for r in records) and not (
@@ -227,6 +225,20 @@ def _guessed(
     _group(folder, records, patients_per_site, guess=True)
     _share_levels(folder, records)
     return _image_set(folder, found, records, name_values(folder, records), lost)
+
+
+def _refuse_guessed_classes(folder: Folder, records: list[Record]) -> None:
+    try:
+        account.refuse_guess(folder, records)
+        if folder.rules.judges_masks_by_content and folder.chosen.masks is None:
+            refuse_masks_as_classes(folder, records)
+        if folder.rules.doubts_folders:
+            _refuse_doubtful_folders(folder, records)
+    except InputError:
+        # Their advice would make the copy a class, or a folder of masks.
+        if advice := nested_copy(folder):
+            raise InputError(f"{folder.root}: {advice}") from None
+        raise
 
 
 def _refuse_doubtful_folders(folder: Folder, records: list[Record]) -> None:
