@@ -1,5 +1,6 @@
 """`thinwire doctor --share` under CUDA, and the notebook that runs it."""
 
+import importlib
 import json
 import re
 import subprocess
@@ -20,6 +21,17 @@ hf.PreTrainedTokenizerFast(tokenizer_object=tokenizer).save_pretrained("tiny")
 config = hf.GPT2Config(vocab_size=32, n_embd=16, n_layer=1, n_head=2, initializer_range=0.2)
 hf.GPT2LMHeadModel(config).save_pretrained("tiny")
 """
+
+
+def test_the_notebook_installs_a_peft_that_works_beside_an_old_torchao(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("thinwire-1-py3-none-any.whl").touch()
+    cell = next(x for x in json.loads(NOTEBOOK.read_text("utf-8"))["cells"] if "outputs" in x)
+    installing = "".join(cell["source"]).partition('find_spec("thinwire"):')[2]
+    words = []
+    names = {"Path": Path, "importlib": importlib, "python": lambda *more: words.extend(more)}
+    exec(f"if True:{installing}", names)
+    assert "peft>=0.22" in words
 
 
 @pytest.mark.device(standin="T4,T4")
