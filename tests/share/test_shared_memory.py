@@ -188,6 +188,21 @@ def test_a_gpu_locks_the_pages_if_it_may_and_then_its_pass_begins_before_the_wei
     assert (printed(result, "waits") > 0) == refuses
 
 
+@needs_card
+def test_under_wsl_only_some_pages_are_locked(share):
+    script = """
+        from thinwire.share._memory import copies
+        copies.is_wsl = lambda: True
+        copies._MAX_LOCKED_IN_WSL = heap._FIRST_SEGMENT
+        train(steps=4)
+        if HOST == "first":
+            print("mapped:", len(heap.segments()), "locked:", len(simulate_card().runtime.locked))
+    """
+    result = share(GPU, script)
+    result.is_pythons(part=0.1)
+    assert printed(result, "mapped") > printed(result, "locked") == 1
+
+
 def test_the_heaps_stop_growing_after_a_few_steps(share):
     script = """
         heap._FIRST_SEGMENT = heap._USUAL_SEGMENT = 1 << 16

@@ -19,8 +19,13 @@ from typing import Any
 import torch
 
 from thinwire._base import log
+from thinwire._base.system.kind import is_wsl
 from thinwire.share._memory import heap
 from thinwire.wire.staging import HostCopy, host_buffer
+
+_MAX_LOCKED_IN_WSL = 1 << 27
+"""The bytes that a process page-locks there. Users report a limit of 0.5 to 1 GB, which the
+script's own `pin_memory=True` needs too."""
 
 _in_flight: dict[Any, Sequence[torch.Tensor]] = {}
 """By its event, the main memory that a copy uses."""
@@ -148,17 +153,21 @@ def release_arrived() -> None:
 
 
 def lock_pages(device: torch.device) -> None:
-    """Page-lock all segments, if the driver allows it. Otherwise it stages each copy, and waits."""
+    """Page-lock the segments, if the driver allows it. Otherwise it stages each copy, and waits."""
     if device.type in ("cpu", "meta"):
         return
     for segment in [segment for segment in heap.segments() if not segment.is_offered]:
         segment.is_offered = True
+        locked = sum(other.size for other in heap.segments() if other.is_locked)
+        if is_wsl() and locked + segment.size > _MAX_LOCKED_IN_WSL:
+            continue
         with log.tolerating("locking pages"):  # only CUDA's and ROCm's back ends have this
             runtime = torch.get_device_module(device).cudart()
             if int(runtime.cudaHostRegister(segment.address, segment.size, 0)):
                 # The runtime keeps this error for the next launch, which must not be the script's.
                 torch.ones(1, device=device).add_(1)
                 continue
+            segment.is_locked = True
             unlock = functools.partial(_unlock, runtime, segment.address, os.getpid())
             weakref.finalize(segment, unlock, segment.memory).atexit = False
 

@@ -63,7 +63,8 @@ class Segment:
     """One mapping of a region.
 
     Attributes:
-        is_offered: Whether a GPU's driver was asked to page-lock it.
+        is_offered: Whether it has had its turn to be page-locked for a GPU.
+        is_locked: Whether the driver has done so.
     """
 
     def __init__(self, key: str, memory: mmap.mmap):
@@ -72,6 +73,7 @@ class Segment:
         self.size = len(memory)
         self.address = ctypes.addressof(ctypes.c_char.from_buffer(memory))
         self.is_offered = False
+        self.is_locked = False
         _segments[self.address] = self
 
     def block(self, start: int, size: int) -> Any:
