@@ -171,6 +171,7 @@ def test_the_pinned_releases_have_every_name_of_the_registry():
         "DistributedDataParallel.logger",
         "Optimizer.train",
         "Optimizer.eval",
+        "run.log",
         "Trainer.gather_function",
         "Trainer.preprocess_logits_for_metrics",
     }

@@ -39,7 +39,7 @@ def test_a_script_with_dropout_draws_the_batches_of_python(gpu_share, loop, visi
 
 @pytest.mark.parametrize(
     ("loop", "visible", "place"),
-    [("train(lambda step: 4 + step)", {}, "GPU"), ("train(window=2)", {"first": ""}, "CPU")],
+    [("train(lambda step: 19 - step)", {}, "GPU"), ("train(window=2)", {"first": ""}, "CPU")],
 )
 def test_the_run_says_so_where_the_batches_differ(gpu_share, loop, visible, place):
     result = gpu_share(ENCODER, loop, visible=visible)

@@ -165,7 +165,7 @@ class Full(torch.autograd.Function):
     forward = staticmethod(lambda _, x: x.clone())
     @staticmethod
     def backward(_, gradient):
-        if gradient.shape[1] > 1:
+        if gradient.shape[1] == 1:
             raise ERROR
         return gradient
 class Net(nn.Sequential):
@@ -173,7 +173,8 @@ class Net(nn.Sequential):
         return self[1](Full.apply(self[0](x).tanh()))
 optimizer = torch.optim.SGD(track(net := Net(nn.Linear(8, 8), nn.Linear(8, 4))).parameters(), 0.05)
 def backward(call, failing):
-    net(torch.randn(1, 1 + (call in failing), 8)).square().mean().backward()
+    # A failing batch is the shorter one, since a longer one would stay on the first host.
+    net(torch.randn(1, 2 - (call in failing), 8)).square().mean().backward()
 """
 OUT_OF_MEMORY = FAILING.replace("ERROR", "torch.OutOfMemoryError('CUDA out of memory')")
 
@@ -217,7 +218,7 @@ def test_half_a_gradient_does_not_count_if_the_handler_would_have_cleared_it(sha
 @pytest.mark.survives("returned nan values")
 def test_anomaly_detection_around_backward_reaches_a_pass_that_waits(share, failing):
     script = f"""
-        Full.backward = staticmethod(lambda _, x: x * torch.nan if x.shape[1] > 1 else x)
+        Full.backward = staticmethod(lambda _, x: x * torch.nan if x.shape[1] == 1 else x)
         for call in range(48):
             try:
                 with torch.autograd.set_detect_anomaly(True):

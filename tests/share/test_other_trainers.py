@@ -225,7 +225,8 @@ for layer in base.model.layers:
     layer.forward = functools.partial(checkpointed, layer.forward, buffers)
 
 # Later releases of TRL would put a loss of their own in the model.
-args = trl.SFTConfig(**SETTINGS | dict(learning_rate=1e-3), loss_type="nll",
+# Three of the first steps have the longest packed batch so far, and stay on the first host.
+args = trl.SFTConfig(**SETTINGS | dict(learning_rate=1e-3, max_steps=12), loss_type="nll",
     gradient_checkpointing=False, padding_free=PACKED, max_length=None)
 trainer = SFTTrainer(model, args, train_dataset=datasets.Dataset.from_dict({"text": texts()}),
     processing_class=tokenizer, callbacks=[Witness])

@@ -12,6 +12,7 @@ import pytest
 from thinwire.share import _time
 from thinwire.share._joiner.requests import Session
 from thinwire.share._joiner.terminal import Terminal
+from thinwire.share._joiner.written import Written
 from thinwire.share._pool.pool import Pool
 from thinwire.share._report import Journal, Outcome
 from thinwire.share._settings import Sharing
@@ -82,7 +83,7 @@ def test_the_first_host_names_a_silent_or_lost_joiner_and_its_return(wire):
 def test_a_joiner_names_a_silent_link_and_its_end(wire):
     lines = []
     wire.coming = {0: STATUS, 3: Note(text="hello"), 15: Goodbye()}
-    Session(lambda: wire, lines.append).serve([], None)
+    Session(lambda: wire, lines.append, Written()).serve([], None)
     state, _, silence, end = lines
     assert state == "thinwire: bob computes 48 % | step 7"
     assert silence.startswith("thinwire: bob has heard nothing from alice for 5 s")

@@ -127,7 +127,7 @@ class Hosts:
         ("re.compile('a')", "re.compile('b')", "x.pattern"),
         ("re.compile('a').findall", "re.compile('b').findall", "x('a')"),
         ("torch.float32", "torch.float16", "torch.ones(1).to(x).dtype"),
-        ("Normal(0.0, 1.0)", "Laplace(0.0, 1.0)", "x.entropy()"),
+        ("Normal(0.0, 1.0)", "Slots(1)", "x.mean"),
     ],
 )
 def test_a_value_that_cannot_travel_is_named_until_the_script_takes_it_back(
@@ -167,6 +167,9 @@ def test_so_is_a_global_function_or_a_method(name):
         ("Tree(a=[Node(1)], b='x')", "net.x = Tree(a=[Node(2)], b='y')", "x.a[0]._val, x.b"),
         ("None; cfg = Tree(a=1)", "cfg.a = 2", "cfg.a"),
         ("net.y = Tree(a=1)", "net.x = net.y = Tree(a=2)", "x.a, self.y.a"),
+        ("Normal(0.0, 1.0)", "net.x = Laplace(0.0, 2.0)", "x.entropy()"),
+        ("[Normal(0.0, 1.0)]", "net.x.append(Normal(0.0, 2.0))", "x[-1].entropy()"),
+        ("[Normal(0.0, 1.0), Normal(0.0, 2.0), Normal(0.0, 3.0)]", "del net.x[1:]", "len(x)"),
         ("Slots(1)", "net.x.value = 2", "x.value"),
         ("Node(Twice(a=1))", "net.x._val = Twice(a=2)", "x._val.a"),
         ("Node(nn.Dropout(0.1))", "net.x._val.p = 0.2", "x._val.p"),

@@ -60,7 +60,7 @@ _NETWORK = "to prepare the network of a process group that spans hosts"
 _CHILDREN = "to notice child processes, until the method has begun"
 _BATCH = "to say which batch several visible GPUs would give"
 _ANSWERS = "to pass the user's answers on to local joiners, and to keep them out of the log"
-_STEP_WRITES = "to notice an evaluation's step that writes to a file"
+_STEP_WRITES = "to notice what a joiner's pass or an evaluation's step writes"
 _OWN_GPU = "to keep TrainingArguments from opening another rank's GPU"
 _ELSEWHERE = "to reach a training in another process"
 
@@ -90,6 +90,17 @@ WRITERS = {
     "json": "dump",
 }
 """By module, the functions with which scripts write tensors to files."""
+
+TRACKERS = {
+    "torch.utils.tensorboard.writer:FileWriter": ("TensorBoard", "add_event"),
+    "tensorboardX.writer:FileWriter": ("TensorBoard", "add_event"),
+    "wandb": ("wandb", "log"),
+    "wandb:run": ("wandb", "log"),
+    "mlflow": ("MLflow", "log_metric log_metrics"),
+    "swanlab": ("SwanLab", "log"),
+    "trackio": ("Trackio", "log"),
+}
+"""By a module, or a name in it after a colon: a tracker, and the functions that write to it."""
 
 _DISTRIBUTED = (
     f"{COLLECTIVES} all_gather_coalesced all_reduce_coalesced batch_isend_irecv irecv isend recv "
@@ -327,6 +338,11 @@ register(
     Row("builtins", "open", _STEP_WRITES),
     Row("io", "open", _STEP_WRITES),
     Row("torch", "save", _STEP_WRITES),
+    Row("safetensors.torch", "save_file", _STEP_WRITES, "skip"),
+    Row("cv2", "imwrite", _STEP_WRITES, "skip"),
+    Row("sys.stdout", "write", _STEP_WRITES, "skip"),
+    Row("sys.stderr", "write", _STEP_WRITES, "skip"),
+    *(Row(x.replace(":", "."), names, _STEP_WRITES, "skip") for x, (_, names) in TRACKERS.items()),
     Row("subprocess.Popen", "__init__", _ELSEWHERE),
     Row("os", "system execv execve", _ELSEWHERE),
     Row("torch.backends.mps", "is_available", "to hide Apple's GPU where `cpu` was chosen"),

@@ -124,7 +124,7 @@ def share(
 
         thinwire share llamafactory-cli webui
 
-    The script needs no edit, and keeps its steps, batches and files. The command prints a
+    The script needs no edit, and keeps its steps, batches and checkpoints. The command prints a
     `thinwire join` line for other PCs, which may come and go at any time. They get the script and
     the files that it has read, and compute a share of each step.
     """

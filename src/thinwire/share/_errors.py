@@ -9,6 +9,25 @@ from thinwire._base.observing import one_line
 SEPARATE_STAGES = "One script for each stage of the training would help"
 """The advice for a later stage. A joiner stops at the first one, and builds nothing more."""
 
+COMBINE_OUTSIDE = "Computing that outside the model, from its outputs, would help"
+# The trials end at the first difference, so there may be further ones.
+COMBINE_OUTSIDE_MAY_HELP = (
+    "Computing what combines samples, such as a contrastive loss, outside it may help"
+)
+PASS_NOISE = "Passing that noise in with the batch, or using torch's global generator, would help"
+RETURN_IT = "Returning the value would help"
+RETURN_INSTEAD = "Returning that value instead would help"
+RETURN_TENSORS = "Returning tensors and numbers in their place would help"
+USE_COPIES = "Working on copies would help"
+
+EDITS_OF_MODEL = frozenset(
+    [
+        *(COMBINE_OUTSIDE, COMBINE_OUTSIDE_MAY_HELP, PASS_NOISE, USE_COPIES),
+        *(RETURN_IT, RETURN_INSTEAD, RETURN_TENSORS),
+    ]
+)
+"""The advice that only somebody who can edit the model can follow."""
+
 
 class UndividableError(Exception):
     """Why work stays on the first host, and what would help."""

@@ -21,11 +21,18 @@ from thinwire.share._by_rows.way import ByRows
 from thinwire.share._calls.way import Call, Event, Surroundings, Way
 from thinwire.share._contest import Contest, Offloading
 from thinwire.share._dealing.precision import trains_adapters
-from thinwire.share._errors import SmallBatchError, UnfitError, describe_obstacle
+from thinwire.share._errors import (
+    EDITS_OF_MODEL,
+    SmallBatchError,
+    UndividableError,
+    UnfitError,
+    describe_obstacle,
+)
 from thinwire.share._pool.reasons import Certainty
 from thinwire.share._pool.replicas import Replicas
 from thinwire.share._pool.scheduler import StepState
 from thinwire.share._pool.workload import OnAlone, Workload
+from thinwire.share._script.globals import is_of_script
 from thinwire.share._script.state import State
 from thinwire.share._whole_calls.obstacles import obstacle_in_weights
 from thinwire.share._whole_calls.way import Mode, WholeCalls
@@ -33,6 +40,11 @@ from thinwire.share._whole_calls.way import Mode, WholeCalls
 TRY_DELAY = (
     "With --delay, the machines would take alternating batches, and each gradient would count one "
     "step late. They alternate without it once the script accumulates gradients"
+)
+
+_WITHOUT_EDIT = (
+    "a setting of the model may turn it off. A script that supports DDP can use `thinwire run`, "
+    "which has no such limit"
 )
 
 _USES_EACH_GRADIENT = (
@@ -90,6 +102,10 @@ class ModelWays:
         self._rows_obstacle: _Obstacle | None = None
         self._whole_obstacle: _Obstacle | None = None
         self._told: object = None
+        homes = {type(module).__module__ for module in state.modules.values()}
+        self._has_own_layers = any(map(is_of_script, homes))
+        packages = {home.partition(".")[0] for home in homes if not is_of_script(home)}
+        self._libraries = " or ".join(sorted(packages - {"torch"}))
 
     @property
     def prospect(self) -> Prospect:
@@ -223,7 +239,7 @@ class ModelWays:
                 self._explain_whole_calls(rows, whole)
         elif rows is None:
             if whole and not whole.is_for_now:
-                reason = describe_obstacle(whole.error)
+                reason = self._describe(whole.error)
                 self._pool.say_once(
                     f"{self.replicas.name} isn't shared by alternating batches: {reason}"
                 )
@@ -258,17 +274,26 @@ class ModelWays:
         ):
             return
         self._told = facts
-        sentences = [describe_obstacle(rows.error)]
+        sentences = [self._describe(rows.error)]
         if str(self._why_not_whole()) != str(rows.error):
             sentences.append(self._remark())
         self.replicas.tell_alone(". ".join(filter(None, sentences)), certainty)
+
+    def _describe(self, error: Exception) -> str:
+        """An obstacle, with advice that needs no edit of a library."""
+        asks_for_edit = isinstance(error, UndividableError) and error.advice in EDITS_OF_MODEL
+        if not asks_for_edit or (self._has_own_layers and not self._libraries):
+            return describe_obstacle(error)
+        text = describe_obstacle(error, with_advice=self._has_own_layers)
+        where = "Where that is" if self._has_own_layers else "As that is"
+        return f"{text}. {where} the code of {self._libraries or 'torch'}, {_WITHOUT_EDIT}"
 
     def _remark(self) -> str:
         """Why whole calls don't serve, or what would let them."""
         loop = self._whole.loop
         obstacle = self._why_not_whole() or obstacle_in_weights(loop.params)
         if obstacle is not None:
-            return f"Batches can't alternate either, since {describe_obstacle(obstacle)}"
+            return f"Batches can't alternate either, since {self._describe(obstacle)}"
         if loop.steps_each_pass(needs_optimizer=False):
             return TRY_DELAY
         if loop.length == 1 and loop.passes_per_step > 1:

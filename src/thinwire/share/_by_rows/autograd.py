@@ -27,7 +27,14 @@ from thinwire._base.torch_internals import (
 )
 from thinwire.share import _time
 from thinwire.share._by_rows.batch_norm import Tape, coupling, joint_norms, taped_norms, uses_behind
-from thinwire.share._by_rows.division import CallPlan, Division, Outputs, Rows, relative_error
+from thinwire.share._by_rows.division import (
+    CallPlan,
+    Division,
+    Merge,
+    Outputs,
+    Rows,
+    relative_error,
+)
 from thinwire.share._by_rows.norm_exchange import Lockstep, Seat
 from thinwire.share._by_rows.stand_in import StandIn
 from thinwire.share._by_rows.task import (
@@ -37,11 +44,13 @@ from thinwire.share._by_rows.task import (
     RowsTask,
     plain_values,
 )
+from thinwire.share._calls.metadata import give_metadata, source_of
+from thinwire.share._calls.numbers import numbers_of, with_numbers
 from thinwire.share._calls.takeover import Gradients, Takeover
 from thinwire.share._calls.task import sources_of
 from thinwire.share._checking.deterministic import weights_as
 from thinwire.share._checking.signs import pinned
-from thinwire.share._errors import MalformedError, NotFiniteError, SurpriseError
+from thinwire.share._errors import MalformedError, NotFiniteError, RepeatError, SurpriseError
 from thinwire.share._pool.pending import Pending, Reply
 from thinwire.share._pool.replicas import Replica
 from thinwire.share._pool.workload import Workload
@@ -53,7 +62,7 @@ from thinwire.share._script.full_gpu import unless_full
 from thinwire.share._script.gradients import spare_hooks
 from thinwire.share._script.marks import name_of
 from thinwire.share._script.state import State
-from thinwire.share._script.trees import dump, outline, tensors_of
+from thinwire.share._script.trees import dump, outline, plain_data, tensors_of
 from thinwire.share._transport.buckets import moved
 from thinwire.share._transport.messages import Done, NormUse
 from thinwire.share._transport.peer import Request
@@ -63,6 +72,9 @@ from thinwire.share._transport.stream import (
     verify_gradient,
     verify_tensors,
 )
+
+_ROOM_FOR_NUMBERS = 1 << 20
+"""The bytes that an output's plain numbers may add to a joiner's answer."""
 
 
 @dataclass
@@ -146,6 +158,7 @@ class DividedCall:
         self._workload = workload
         self._plan = plan
         self._merges = plan.merges
+        self._number_merges = dict(sorted(plan.numbers.items()))
         self._model = model
         self._state = state
         self._stream = workload.replicas.stream
@@ -172,7 +185,7 @@ class DividedCall:
         self._whole_grad_outputs: dict[int, torch.Tensor] = {}
 
     def run(self) -> tuple[Any, list[torch.Tensor]]:
-        """Returns the first host's output, and the whole batch's tensors for it. Blocks."""
+        """Returns the output with the first host's tensors, and the whole batch's. Blocks."""
         state = self._state
         self._hand_out()
         handover: list[DividedCall] = []
@@ -190,14 +203,17 @@ class DividedCall:
             ended = _time.now()
             self._workload.refuse_writes(state)
             self._workload.note_graph(None, nodes)
-            self._plain_values = plain_values(output)
-            if outline(output) != self._outputs.outline:
+            self._plain_values = plain_values(output, self._number_merges)
+            own = tensors_of(output)
+            inputs = tensors_of(self.division.parts[0])
+            origins = [source_of(tensor, inputs) for tensor in own]
+            is_usual = all(origins[index] is None for index in self.withheld if index < len(own))
+            if not is_usual or outline(output, is_output=True) != self._outputs.outline:
                 raise SurpriseError("its outputs change from call to call")
             self._refuse_effects()
-            own = tensors_of(output)
             # Joiners inspect their models meanwhile. As a delay, that would shrink their shares.
             self._began += _time.now() - ended
-            values = self._join(own)
+            values, numbers = self._join(own, self._own_numbers(output))
         except BaseException:
             for part in self._parts:
                 if part.pending:
@@ -208,7 +224,10 @@ class DividedCall:
             _Join.apply(self, handover, index, value, token, mine) if mine.requires_grad else value
             for index, (mine, value) in enumerate(zip(own, values, strict=True))
         ]
-        return output, joined
+        whole_inputs = tensors_of(self.division.whole)
+        for tensor, origin in zip(joined, origins, strict=True):
+            give_metadata(tensor, origin, whole_inputs)
+        return with_numbers(output, dict(zip(self._number_merges, numbers, strict=True))), joined
 
     def compute_withheld(self, index: int, own: torch.Tensor) -> torch.Tensor:
         """An output that hasn't travelled. It does from now on."""
@@ -273,6 +292,7 @@ class DividedCall:
         # The outputs' exact sizes are known only later. They may grow with a length's square.
         growth = max(1.0, sum(self.tally.works.values()) / self._outputs.work)
         size = int(4 * sum(self._outputs.sizes) * growth**2)
+        size += _ROOM_FOR_NUMBERS if self._number_merges else 0
         self.tally.is_sent = True
         self.tally.state = weakref.ref(self._state)
         tasks = {part.replica: (part.task, size) for part in self._parts}
@@ -286,12 +306,22 @@ class DividedCall:
         if self.withheld:
             self._weights = self._stream.reference.weights()
 
-    def _join(self, own: list[torch.Tensor]) -> list[torch.Tensor]:
+    def _own_numbers(self, output: Any) -> list[torch.Tensor]:
+        numbers = numbers_of(output) if self._number_merges else {}
+        if not self._number_merges.keys() <= numbers.keys():
+            raise SurpriseError("its outputs change from call to call")
+        return [numbers[position] for position in self._number_merges]
+
+    def _join(
+        self, tensors: list[torch.Tensor], numbers: list[torch.Tensor]
+    ) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
+        """The whole batch's tensors and numbers, from the first host's. Blocks."""
         division = self.division
-        own = [tensor.detach() for tensor in own]
-        answers = [self._outputs_of(part, own) for part in self._parts]
+        own = [*map(plain_data, tensors), *numbers]
+        merges = [*self._merges, *self._number_merges.values()]
+        answers = [self._outputs_of(part, own, merges) for part in self._parts]
         values = []
-        for index, (mine, merge) in enumerate(zip(own, self._merges, strict=True)):
+        for index, (mine, merge) in enumerate(zip(own, merges, strict=True)):
             shape = division.shape(merge, mine.shape, division.total)
             if index in self.withheld:
                 values.append(mine.new_full((), torch.nan).expand(shape))
@@ -313,14 +343,16 @@ class DividedCall:
                 self._workload.announce_norms("a layer computes its statistics by its own code")
         shares = [len(rows) / division.total for rows in division.rows[1:]]
         merge_statistics(self._state, [(x, y[-1]) for x, y in zip(shares, answers, strict=True)])
-        return values
+        return values[: len(tensors)], values[len(tensors) :]
 
-    def _outputs_of(self, part: _Part, own: list[torch.Tensor]) -> list[torch.Tensor]:
-        """A part's outputs, and last its batch norms' statistics."""
+    def _outputs_of(
+        self, part: _Part, own: list[torch.Tensor], merges: list[Merge]
+    ) -> list[torch.Tensor]:
+        """A part's outputs and numbers, and last its batch norms' statistics."""
         rows = len(self.division.rows[part.index])
         shapes = [
             (0,) if index in self.withheld else self.division.shape(merge, mine.shape, rows)
-            for index, (mine, merge) in enumerate(zip(own, self._merges, strict=True))
+            for index, (mine, merge) in enumerate(zip(own, merges, strict=True))
         ]
         statistics = flat_statistics(self._state)
         shapes.append(statistics.shape)
@@ -329,7 +361,9 @@ class DividedCall:
             verify_tensors(request.tensors, shapes, [*own, statistics])
 
         if (answer := self._collect(part, verify)) is None:
-            return [*part.outputs_here(self._refuse_effects), statistics]
+            if self._number_merges:  # a takeover gives only tensors
+                raise RepeatError
+            return [*map(plain_data, part.outputs_here(self._refuse_effects)), statistics]
         pending, done = answer
         self._workload.note_graph(part.replica, done.nodes)
         if done.plain_values != self._plain_values:

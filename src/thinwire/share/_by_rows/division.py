@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from thinwire._base.flat import widened
+from thinwire.share._calls.metadata import metadata_of
 from thinwire.share._calls.task import GradOutputs, Inputs
 from thinwire.share._checking.terms import Plan
 from thinwire.share._script.marks import Path
@@ -91,6 +92,7 @@ class CallPlan(Plan):
     """What trials have found out about a workload of calls.
 
     Attributes:
+        numbers: The merges of those among the output's `numbers_of` that depend on the rows.
         effects: What the call changes, alike for any rows.
         draws_by_rows: Whether more rows draw more random numbers on the first host's CPU.
         chooses: Whether it draws from Python's or numpy's generator, alike for any rows.
@@ -98,6 +100,7 @@ class CallPlan(Plan):
     """
 
     merges: list[Merge] = field(default_factory=list)
+    numbers: dict[int, Merge] = field(default_factory=dict)
     effects: list[Path] = field(default_factory=list)
     draws_by_rows: bool = False
     chooses: bool = False
@@ -105,7 +108,7 @@ class CallPlan(Plan):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if [] in self.merges:
+        if [] in [*self.merges, *self.numbers.values()]:
             raise ValueError("an output without a weighting")
 
     def weightings_of_results(self) -> list[list[Weighting]]:
@@ -130,7 +133,7 @@ class Outputs:
         read: The large ones that the script has read.
         outline: That of the last checked call, whose `cost_of` was `work`.
         sizes: The bytes of each of its outputs.
-        floats: Those among them that aren't whole numbers.
+        floats: Those among them that aren't whole numbers, and have no metadata.
     """
 
     used: set[int] = field(default_factory=set)
@@ -143,10 +146,12 @@ class Outputs:
     def note(self, output: Any, work: float) -> None:
         """Note the output of a checked call."""
         tensors = tensors_of(output)
-        self.outline = outline(output)
+        self.outline = outline(output, is_output=True)
         self.work = work
         self.sizes = [tensor.numel() * tensor.element_size() for tensor in tensors]
-        self.floats = {index for index, tensor in enumerate(tensors) if tensor.is_floating_point()}
+        self.floats = {
+            index for index, x in enumerate(tensors) if x.is_floating_point() and not metadata_of(x)
+        }
 
     def withheld(self, merges: Sequence[Merge]) -> list[int]:
         """The large outputs that the script has left alone so far."""

@@ -23,11 +23,18 @@ from thinwire.share._by_rows.record import Recording
 from thinwire.share._by_rows.task import RowsTask
 from thinwire.share._by_rows.trials import CheckedCall
 from thinwire.share._calls.deferred import Deferred, Withheld
+from thinwire.share._calls.metadata import source_of
 from thinwire.share._calls.probe import CallPass, random_grad_outputs
 from thinwire.share._calls.task import CallTask, Inputs, autocast_type
 from thinwire.share._checking.consumption import guarding_consumables
 from thinwire.share._dealing.dealer import MIN_GAIN, Speed, deal_rows, duration, for_lockstep
-from thinwire.share._errors import DoubtError, NotFiniteError, RepeatError, SmallBatchError
+from thinwire.share._errors import (
+    DoubtError,
+    NotFiniteError,
+    RepeatError,
+    SmallBatchError,
+    UndividableError,
+)
 from thinwire.share._joiner.trials import fitting_rows
 from thinwire.share._pool.checks import Check
 from thinwire.share._pool.replicas import Replica
@@ -216,6 +223,7 @@ class CallByRows:
             autocast=autocast_type(state.device),
             in_lockstep=in_lockstep,
             withheld=outputs.withheld(plan.merges),
+            numbers=list(plan.numbers),
             effects=plan.effects,
             choices=python_generators() if plan.chooses else None,
             pins=plan.pins,
@@ -269,4 +277,9 @@ class CallByRows:
             sizes = [tensor.nbytes for tensor in dense_tensors(tensors_of(self.inputs))]
             sizes += [2 * size for index, size in enumerate(outputs.sizes) if index in outputs.used]
             splitter.workload.speeds.traffic = sum(sizes) / outputs.work
+            try:
+                for tensor in tensors_of(output):
+                    source_of(tensor, tensors_of(self.inputs))
+            except UndividableError as error:
+                splitter.workload.refuse(error)
         return output

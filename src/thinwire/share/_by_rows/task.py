@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+import numpy as np
 import torch
 
 from thinwire._base.torch_internals import next_node_number
 from thinwire.share._by_rows.batch_norm import coupling, joint_norms
+from thinwire.share._calls.numbers import numbers_of
 from thinwire.share._calls.task import CallTask, GradOutputs, Inputs, backward, forward, sources_of
 from thinwire.share._checking.signs import Pins, pinned
 from thinwire.share._errors import SurpriseError
@@ -26,11 +28,11 @@ from thinwire.share._transport.messages import Count, Done, NormUse
 
 
 class RowsOutputs(Done, kw_only=True):
-    """The reply to a `RowsTask`. The frame has the outputs, and then batch norm's statistics.
+    """The reply to a `RowsTask`. The frame has the outputs, the numbers, and the norms' statistics.
 
     Attributes:
         nodes: The size of the call's graph.
-        plain_values: The numbers and texts beside the output's tensors.
+        plain_values: The output's other numbers, and its texts.
     """
 
     nodes: Count
@@ -53,11 +55,13 @@ class RowsTask(CallTask):
 
     Attributes:
         withheld: The outputs that don't travel.
+        numbers: Those of the output's `numbers_of` that depend on the rows.
         effects: What the call is known to change, alike for any rows.
         in_lockstep: Whether batch norm sees the rows of all hosts.
     """
 
     withheld: Sequence[int] = ()
+    numbers: Sequence[int] = ()
     effects: Sequence[Path] = ()
     in_lockstep: bool = False
     pins: Pins = field(default_factory=dict)
@@ -98,13 +102,17 @@ class RowsTask(CallTask):
         outputs = tensors_of(output)
         after = worker.state_after_pass()
         done = RowsOutputs(
-            seconds=worker.since(began), nodes=nodes, plain_values=plain_values(output)
+            seconds=worker.since(began),
+            nodes=nodes,
+            plain_values=plain_values(output, self.numbers),
         )
         try:
             worker.refuse_effects(self.effects, after)
         except EffectsError as error:  # the first host in its place would have some rows only too
             raise SurpriseError(str(error)) from None
         sent = [x.new_empty(0) if i in self.withheld else x for i, x in enumerate(outputs)]
+        if self.numbers:
+            sent += (x for position, x in numbers_of(output).items() if position in self.numbers)
         return outputs, (done, [*sent, flat_statistics(worker.state)])
 
 
@@ -142,6 +150,7 @@ class RowsBackward:
         return reply, [*gradients.values()]
 
 
-def plain_values(output: Any) -> str:
+def plain_values(output: Any, apart_from: Container[int]) -> str:
     """The numbers and texts beside an output's tensors, on which all hosts must agree."""
-    return repr([leaf for leaf in leaves_of(output) if isinstance(leaf, (*PLAIN, list))])[:1000]
+    leaves = (leaf for position, leaf in enumerate(leaves_of(output)) if position not in apart_from)
+    return repr([leaf for leaf in leaves if isinstance(leaf, (*PLAIN, list, np.number))])[:1000]

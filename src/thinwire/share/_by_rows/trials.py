@@ -27,7 +27,14 @@ from thinwire.share._checking.probe import GradOutputs, added, probe
 from thinwire.share._checking.sketch import Sketch
 from thinwire.share._checking.terms import Terms
 from thinwire.share._checking.veto import Veto
-from thinwire.share._errors import InconclusiveError, UndividableError
+from thinwire.share._errors import (
+    COMBINE_OUTSIDE,
+    COMBINE_OUTSIDE_MAY_HELP,
+    RETURN_INSTEAD,
+    RETURN_TENSORS,
+    InconclusiveError,
+    UndividableError,
+)
 from thinwire.share._joiner.trials import CutTrials, Trial
 from thinwire.share._joiner.worker import Worker
 from thinwire.share._script.data_parallel import ONE_GPU_EACH, chunking_of, with_chunking
@@ -38,9 +45,6 @@ from thinwire.share._script.trees import tensors_of
 
 _ATTEMPTS = 3
 """Of the merges that give an output's value, so many are tried for its gradient."""
-
-# The trials end at the first difference, so there may be further ones.
-_ACROSS_ROWS = "Computing what combines samples, such as a contrastive loss, outside it may help"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,7 +92,9 @@ class CallTrials(CutTrials[CallOutcome, CallPlan]):
             "samples",
         )
         error = next((x for x in errors if isinstance(x, UndividableError)), failure)
-        if cuts[0].leaves_whole(inputs) and (error is failure or error.advice == _ACROSS_ROWS):
+        if cuts[0].leaves_whole(inputs) and (
+            error is failure or error.advice == COMBINE_OUTSIDE_MAY_HELP
+        ):
             error.advice = f"Its {RAGGED}"
         raise error
 
@@ -125,10 +131,13 @@ class CallTrials(CutTrials[CallOutcome, CallPlan]):
             other_parts = [self.probe(inputs, low=True) for inputs in trial.inputs]
             _compare_others(other, other_parts)
             self._options(division, other, other_parts, counted)
+            self._number_merges(division, other, other_parts, counted)
             _compare_effects(self.state, other, other_parts)
         options = self._options(division, whole, parts, counted)
         candidate.merges = self._with_equal_gradients(division, whole, options)
-        if self._is_chunked and not all(isinstance(merge, Rows) for merge in candidate.merges):
+        candidate.numbers = self._number_merges(division, whole, parts, counted)
+        has_only_rows = all(isinstance(merge, Rows) for merge in candidate.merges)
+        if self._is_chunked and (candidate.numbers or not has_only_rows):
             reason = "under DataParallel, it returns a loss or another value for each GPU"
             raise UndividableError(reason, ONE_GPU_EACH)
         # Only now, since returning such a value doesn't help a call that also combines its rows.
@@ -147,25 +156,28 @@ class CallTrials(CutTrials[CallOutcome, CallPlan]):
             candidate.why_local = "the model calls it on groups of samples"
 
     def narrow(self, trial: Trial[CallOutcome], candidate: CallPlan) -> None:
-        """Compare each output by its merge."""
+        """Compare each output and each number by its merge."""
         division = Division(trial.cut, trial.batch, trial.rows)
+        whole = trial.whole.outcome
         epsilon = trial.whole.still.epsilon
-        merges = list(candidate.merges)
-        pairs = zip(candidate.merges, trial.whole.outcome.outputs, strict=True)
-        for index, (merge, expected) in enumerate(pairs):
+        merges = []
+        for index, (merge, expected) in enumerate(
+            zip(candidate.merges, whole.outputs, strict=True)
+        ):
             outputs = [part.outcome.outputs[index] for part in trial.parts]
-            shapes = (division.shape(merge, outputs[0].shape, len(rows)) for rows in division.rows)
-            if [x.shape for x in outputs] != list(shapes) or any(x.isnan().any() for x in outputs):
-                continue  # it has lost a dimension of 1, or is a mean over no labels
-            if isinstance(merge, Rows):
-                fits = _distance(division, merge, outputs, expected, epsilon) < math.inf
-            else:
-                joined = {weighting: division.join([weighting], outputs) for weighting in merge}
-                fits = [x for x in merge if relative_error(joined[x], expected, epsilon) <= 1]
-                merges[index] = fits
-            if not fits:
+            if not (narrowed := _narrowed(division, merge, outputs, expected, epsilon)):
                 raise _changed(index)
+            merges.append(narrowed)
+        numbers = dict(candidate.numbers)
+        for position, merge in candidate.numbers.items():
+            if all(position in x.outcome.numbers for x in (trial.whole, *trial.parts)):
+                outputs = [part.outcome.numbers[position] for part in trial.parts]
+                narrowed = _narrowed(division, merge, outputs, whole.numbers[position], epsilon)
+                if not narrowed:
+                    raise _changed_number(whole.names[position])
+                numbers[position] = narrowed
         candidate.merges = merges
+        candidate.numbers = numbers
 
     def probe_in_pieces(
         self, cut: Cut, rows: Sequence[range], grad_outputs: GradOutputs
@@ -212,7 +224,7 @@ class CallTrials(CutTrials[CallOutcome, CallPlan]):
             if not problems[-1]:
                 return merges
         raise UndividableError(
-            f"the check shows that, split by samples, {problems[0]}", _ACROSS_ROWS
+            f"the check shows that, split by samples, {problems[0]}", COMBINE_OUTSIDE_MAY_HELP
         )
 
     def _options(
@@ -222,43 +234,91 @@ class CallTrials(CutTrials[CallOutcome, CallPlan]):
         parts: Sequence[CallProbe],
         counted: Sequence[Weighting],
     ) -> list[list[Merge]]:
-        """For each output, its `_merges`."""
-        indices = range(len(whole.outcome.outputs))
-        return [self._merges(index, division, whole, parts, counted) for index in indices]
+        """For each output, the merges that give its value, the best first."""
+        weightings = weightings_of(division.whole, self.state, counted)
+        epsilon = whole.still.epsilon
+        options = []
+        for index, expected in enumerate(whole.outcome.outputs):
+            outputs = [part.outcome.outputs[index] for part in parts]
+            candidates = [*self.plan.merges[index : index + 1], weightings]
+            merge = _merge_of(division, candidates, outputs, expected, epsilon)
+            if merge is None:
+                raise _changed(index)
+            if isinstance(merge, list) and index in self._call.used:
+                options.append(_grouped(division, merge, epsilon))
+            else:
+                options.append([merge])
+        return options
 
-    def _merges(
+    def _number_merges(
         self,
-        index: int,
         division: Division,
         whole: CallProbe,
         parts: Sequence[CallProbe],
         counted: Sequence[Weighting],
-    ) -> list[Merge]:
-        """The merges that give an output's value, the best first."""
-        expected = whole.outcome.outputs[index]
-        outputs = [part.outcome.outputs[index] for part in parts]
-        epsilon = whole.still.epsilon
-        if any(output.isnan().any() for output in outputs):
-            raise InconclusiveError  # a mean over a part without labels
-        if any(output.shape != expected.shape for output in outputs):
-            rows = (Rows(dim, steps) for dim in range(expected.ndim) for steps in (False, True))
-            distances = {x: _distance(division, x, outputs, expected, epsilon) for x in rows}
-            # Rows that are nearly equal, as at a training's start, also fit in a wrong order.
-            if min(distances.values(), default=math.inf) < math.inf:
-                return [min(distances, key=distances.__getitem__)]
-        else:
-            earlier = self.plan.merges[index : index + 1]
-            for candidates in (*earlier, weightings_of(division.whole, self.state, counted)):
-                errors = {
-                    x: relative_error(division.join([x], outputs), expected, epsilon)
-                    for x in (candidates if isinstance(candidates, list) else [])
-                }
-                fitting = [x for x in errors if errors[x] <= 1]
-                fitting.sort(key=lambda x, errors=errors: max(errors[x], 0.003))
-                if fitting:
-                    used = index in self._call.used
-                    return _grouped(division, fitting, epsilon) if used else [fitting]
-        raise _changed(index)
+    ) -> dict[int, Merge]:
+        """The merges of the numbers that depend on the rows, in this trial or an earlier one."""
+        merges = {}
+        for position, expected in whole.outcome.numbers.items():
+            numbers = [part.outcome.numbers[position] for part in parts]
+            earlier = self.plan.numbers.get(position)
+            is_constant = all(x.numpy().tobytes() == expected.numpy().tobytes() for x in numbers)
+            if is_constant and earlier is None:
+                continue
+            # A whole number is a count. The rounded mean of two lengths may equal the longer one.
+            weightings = [Weighting("nothing")]
+            if expected.is_floating_point():
+                weightings = weightings_of(division.whole, self.state, counted)
+            candidates = [earlier or [], weightings]
+            merge = _merge_of(division, candidates, numbers, expected, whole.still.epsilon)
+            if merge is None:
+                raise _changed_number(whole.outcome.names[position])
+            merges[position] = merge
+        return merges
+
+
+def _merge_of(
+    division: Division,
+    candidates: Sequence[Merge],
+    outputs: Sequence[torch.Tensor],
+    expected: torch.Tensor,
+    epsilon: float,
+) -> Merge | None:
+    """The outputs' rows, or the weightings of the first candidate that has any which fit."""
+    if any(output.isnan().any() for output in outputs):
+        raise InconclusiveError  # a mean over a part without labels
+    if any(output.shape != expected.shape for output in outputs):
+        rows = (Rows(dim, steps) for dim in range(expected.ndim) for steps in (False, True))
+        distances = {x: _distance(division, x, outputs, expected, epsilon) for x in rows}
+        # Rows that are nearly equal, as at a training's start, also fit in a wrong order.
+        if min(distances.values(), default=math.inf) < math.inf:
+            return min(distances, key=distances.__getitem__)
+        return None
+    for weightings in candidates:
+        errors = {
+            x: relative_error(division.join([x], outputs), expected, epsilon)
+            for x in (weightings if isinstance(weightings, list) else [])
+        }
+        if fitting := [x for x in errors if errors[x] <= 1]:
+            return sorted(fitting, key=lambda x, errors=errors: max(errors[x], 0.003))
+    return None
+
+
+def _narrowed(
+    division: Division,
+    merge: Merge,
+    outputs: Sequence[torch.Tensor],
+    expected: torch.Tensor,
+    epsilon: float,
+) -> Merge | None:
+    """What these outputs leave of a merge. Empty or None if they contradict all of it."""
+    shapes = (division.shape(merge, outputs[0].shape, len(rows)) for rows in division.rows)
+    if [x.shape for x in outputs] != list(shapes) or any(x.isnan().any() for x in outputs):
+        return merge  # it has lost a dimension of 1, or is a mean over no labels
+    if isinstance(merge, Rows):
+        return merge if _distance(division, merge, outputs, expected, epsilon) < math.inf else None
+    joined = {weighting: division.join([weighting], outputs) for weighting in merge}
+    return [x for x in merge if relative_error(joined[x], expected, epsilon) <= 1]
 
 
 def _sketch_joined_inputs(division: Division, parts: Sequence[CallProbe]) -> Sketch:
@@ -275,8 +335,13 @@ def _sketch_joined_inputs(division: Division, parts: Sequence[CallProbe]) -> Ske
 def _changed(index: int) -> UndividableError:
     return UndividableError(
         f"the check shows that its output {index} changes when the batch is split by samples",
-        _ACROSS_ROWS,
+        COMBINE_OUTSIDE_MAY_HELP,
     )
+
+
+def _changed_number(name: str) -> UndividableError:
+    reason = f"its {name} depends on the samples, and is neither a sum nor a mean over them"
+    return UndividableError(reason, COMBINE_OUTSIDE)
 
 
 def _distance(
@@ -314,11 +379,13 @@ def _grouped(division: Division, fitting: list[Weighting], epsilon: float) -> li
 
 
 def _compare_others(whole: CallProbe, parts: Sequence[CallProbe]) -> None:
-    if any(part.outcome.others != whole.outcome.others for part in parts):
-        raise UndividableError(
-            "it returns numbers or objects that depend on the samples",
-            "Returning them as tensors would help",
-        )
+    if not all(_has_same_form(whole, part) for part in parts):
+        raise UndividableError("it returns objects that depend on the samples", RETURN_TENSORS)
+
+
+def _has_same_form(whole: CallProbe, part: CallProbe) -> bool:
+    has_same_numbers = part.outcome.numbers.keys() == whole.outcome.numbers.keys()
+    return has_same_numbers and part.outcome.others == whole.outcome.others
 
 
 def _compare_effects(state: State, whole: CallProbe, parts: Sequence[CallProbe]) -> None:
@@ -334,5 +401,5 @@ def _compare_effects(state: State, whole: CallProbe, parts: Sequence[CallProbe])
                 )
             raise UndividableError(
                 f"its call also sets {name_of(path)}, which depends on the samples",
-                "Returning that value instead would help",
+                RETURN_INSTEAD,
             )

@@ -18,11 +18,12 @@ from thinwire.share._by_rows.autograd import Tally
 from thinwire.share._by_rows.record import Recording
 from thinwire.share._by_rows.room import GradientRoom
 from thinwire.share._by_rows.strategy import CallByRows, RowSplitter
-from thinwire.share._calls.graph import DOUBLE, INNER, INSPECTED, RETURN_IT, MarkedCall
+from thinwire.share._calls.graph import DOUBLE, INNER, INSPECTED, MarkedCall
 from thinwire.share._calls.task import autocast_type
 from thinwire.share._calls.way import BackwardPass, Call, Event, Forward, Surroundings
 from thinwire.share._dealing.timeline import EndedPass
-from thinwire.share._errors import UndividableError, log_error
+from thinwire.share._errors import RETURN_IT, UndividableError, log_error
+from thinwire.share._pool.largest import BatchSize
 from thinwire.share._pool.replicas import Replicas
 from thinwire.share._pool.workload import OnAlone, Workload
 from thinwire.share._script.devices import Moment, finished
@@ -45,6 +46,7 @@ class _RowsRecord:
 
     splitter: weakref.ref[RowSplitter]
     tally: Tally
+    size: BatchSize
     is_divided: bool
     start: Moment
     seconds: float
@@ -172,7 +174,9 @@ class ByRows:
         strategy = CallByRows(splitter, call.model, call.inputs, tally)
         start = pool.timeline.moment(call.device)
         divided = None
-        if splitter.outputs.used and splitter.workload.may_share():
+        size = BatchSize.of(call.inputs)
+        workload = splitter.workload
+        if splitter.outputs.used and workload.may_share() and workload.is_known_to_fit(size):
             divided = self._divide(call, strategy, start)
         if divided is not None:
             output, tensors = divided
@@ -188,6 +192,7 @@ class ByRows:
         record = _RowsRecord(
             splitter=weakref.ref(splitter),
             tally=tally,
+            size=size,
             is_divided=divided is not None,
             start=start,
             seconds=ended - start.time,
@@ -242,6 +247,8 @@ class ByRows:
             pace=workload.present_pace,
             on_divided=workload.paces.append,
         )
+        if not record.is_divided:
+            self._replicas.largest.note(record.size)
         if not tally.is_sent:
             workload.count_whole()
             on_timed = functools.partial(_note_whole, weakref.ref(workload), work, share)

@@ -18,7 +18,6 @@ Edge = tuple[Any, int]
 """A node of the graph, and the position among its results."""
 
 INNER = "the loss uses a value from inside its call that it doesn't return"
-RETURN_IT = "Returning the value would help"
 DOUBLE = "the script differentiates its gradient"
 INSPECTED = "the script reads the gradient of one of its outputs"
 

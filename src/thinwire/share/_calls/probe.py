@@ -11,11 +11,12 @@ import numpy as np
 import torch
 
 from thinwire.share._calls.norm_layers import noting_layers
+from thinwire.share._calls.numbers import leaf_names, numbers_of
 from thinwire.share._calls.task import CallTask, backward, forward
 from thinwire.share._checking.deterministic import sketch_gradients
 from thinwire.share._checking.probe import GradOutputs, Probe, probe
 from thinwire.share._checking.sketch import Sketch
-from thinwire.share._errors import UndividableError
+from thinwire.share._errors import USE_COPIES, UndividableError
 from thinwire.share._script.rows import Cut
 from thinwire.share._script.state import State
 from thinwire.share._script.trees import PLAIN, detached, leaves_of, outline, tensors_of
@@ -29,13 +30,17 @@ class CallOutcome:
     """What a probed call has given. Its tensors are in main memory.
 
     Attributes:
-        others: The output's containers and plain values.
+        others: The output's containers, and its plain values apart from the `numbers`.
+        numbers: See `numbers_of`.
+        names: Those of all the output's leaves.
         input_gradients: By the position among the inputs' tensors.
         norms: The batch norms in the order of their use. None if the backward pass used one too.
     """
 
     outputs: list[torch.Tensor]
     others: Any
+    numbers: dict[int, torch.Tensor]
+    names: list[str]
     input_gradients: dict[int, torch.Tensor]
     norms: list[int] | None
 
@@ -87,10 +92,15 @@ class CallPass:
         has_same_outline = outline(self.inputs) == outline(given)
         pairs = zip(tensors_of(self.inputs), tensors_of(given), strict=True)
         if not has_same_outline or not all(_is_equal(*pair) for pair in pairs):
-            raise UndividableError("its call changes its inputs", "Working on copies would help")
+            raise UndividableError("its call changes its inputs", USE_COPIES)
+        numbers = numbers_of(self._output)
+        leaves = enumerate(leaves_of(self._output))
+        plain = [_plain(leaf) for position, leaf in leaves if position not in numbers]
         return CallOutcome(
             outputs=[tensor.detach().to("cpu", copy=True) for tensor in self._outputs],
-            others=(outline(self._output), [_plain(leaf) for leaf in leaves_of(self._output)]),
+            others=(outline(self._output, is_output=True), plain),
+            numbers=numbers,
+            names=list(leaf_names(self._output)),
             input_gradients=self._input_gradients(),
             norms=self._norms,
         )

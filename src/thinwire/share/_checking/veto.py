@@ -20,7 +20,7 @@ import torch
 import torch.nn.functional as F
 
 from thinwire.share._checking.tracing import Operation, Ref, Trace
-from thinwire.share._errors import UndividableError
+from thinwire.share._errors import COMBINE_OUTSIDE, UndividableError
 from thinwire.share._script.rows import Weighting
 
 _MOVES = (
@@ -57,8 +57,6 @@ _SCATTERS = ("setitem", "index_put", "index_add", "index_copy", "masked_scatter"
 _FILLS = ("setitem", "masked_fill", "where")
 _BY_CLASS = ("cross_entropy", "nll_loss", "linear_cross_entropy")
 _UNKNOWN = Weighting("unknown")
-
-_OUTSIDE = "Computing that outside the model, from its outputs, would help"
 
 
 @dataclass(frozen=True)
@@ -141,7 +139,9 @@ class Veto:
             if value.divisors - known:
                 fault = fault or "divides by a count of samples that the data choose"
             if fault:
-                raise UndividableError(f"it {fault}, so its samples depend on each other", _OUTSIDE)
+                raise UndividableError(
+                    f"it {fault}, so its samples depend on each other", COMBINE_OUTSIDE
+                )
 
     def _follow(self, operation: Operation, position: int) -> None:
         runs = [others[operation.place] for others in self._others if operation.place in others]

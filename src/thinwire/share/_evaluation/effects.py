@@ -12,18 +12,16 @@ import inspect
 import io
 import itertools
 import logging
-import sys
-import traceback
 import types
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import torch
 from torch import nn
 
-from thinwire._base.patching import patch, this_thread
 from thinwire._base.torch_internals import version
 from thinwire.share._errors import SEPARATE_STAGES, UndividableError
+from thinwire.share._joiner.written import noting_native_writes, noting_opens
 from thinwire.share._script.globals import is_of_script, methods_of
 from thinwire.share._script.marks import MAX_ITEMS, Items, Path, name_of
 from thinwire.share._script.random import generator_digests
@@ -35,12 +33,6 @@ from thinwire.share._trainer.effects import Kind, Record, apply_record
 _METRICS = [("<trainer>", "_metrics"), ("<trainer>", "_stored_metrics")]
 
 _ADVICE = "Returning that from `prediction_step`, and using it in `compute_metrics`, would help"
-
-_CACHING = ("torch._", "triton", "importlib")
-"""The modules whose files are a compiler's or an import's, and no result of the script."""
-
-_STEP_MODULE = f"{__package__}.task"
-"""That of `predict`, which calls each step."""
 
 _MAX_DEPTH = 4
 _MAX_OBJECTS = 2000
@@ -128,7 +120,6 @@ class Unmarked:
         self._obstacle: UndividableError | None = None
         self._trainer = trainer
         self._objects = _objects_in_reach(trainer)
-        self._thread = this_thread()
         self._is_first = True
 
     @contextlib.contextmanager
@@ -139,11 +130,7 @@ class Unmarked:
         self._is_first = False
         traces = {name: self._trace(value) for name, value in objects.items()}
         generators = generator_digests(device)
-        with (
-            patch("builtins.open", self._open),
-            patch("io.open", self._open),
-            patch("torch.save", self._save),
-        ):
+        with noting_opens(self._note_file), noting_native_writes(self._note_file):
             yield
         if generator_digests(device) != generators:
             self.has_drawn = True
@@ -160,22 +147,8 @@ class Unmarked:
     def _note(self, obstacle: UndividableError) -> None:
         self._obstacle = self._obstacle or obstacle
 
-    def _open(self, plain: Callable[..., Any], file: Any, mode: Any = "r", *rest: Any, **more: Any):
-        if not set(str(mode)).isdisjoint("wax+"):
-            self._note_file()
-        return plain(file, mode, *rest, **more)
-
-    def _save(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        self._note_file()
-        return plain(*args, **kwargs)
-
-    def _note_file(self) -> None:
-        frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
-        modules = (str(frame.f_globals.get("__name__")) for frame in frames)
-        in_step = itertools.takewhile(lambda name: name != _STEP_MODULE, modules)
-        is_cache = any(name.startswith(_CACHING) for name in in_step)
-        if this_thread() == self._thread and not is_cache:
-            self._note(UndividableError("its step writes to a file", _ADVICE))
+    def _note_file(self, *_: object) -> None:
+        self._note(UndividableError("its step writes to a file", _ADVICE))
 
     def _trace(self, root: Any) -> list[Any]:
         """Plain values that change with an object: its numbers, lengths and files' positions."""

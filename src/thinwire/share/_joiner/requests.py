@@ -28,6 +28,7 @@ from thinwire.share._errors import (
 from thinwire.share._joiner.exchange import Answer, CancelledError, EffectsError, Exchange
 from thinwire.share._joiner.terminal import Terminal
 from thinwire.share._joiner.worker import Worker
+from thinwire.share._joiner.written import Written
 from thinwire.share._script.data_parallel import with_chunking
 from thinwire.share._script.devices import (
     describe_device,
@@ -76,11 +77,13 @@ class Session:
     Args:
         connect: Opens a connection. It raises once the run is gone for good.
         say: Prints a line.
+        written: Has watched the script from its start.
     """
 
-    def __init__(self, connect: Callable[[], Link], say: Callable[[str], None]):
+    def __init__(self, connect: Callable[[], Link], say: Callable[[str], None], written: Written):
         self._connect = connect
-        self._terminal = Terminal(say)
+        self._written = written
+        self._terminal = Terminal(say, written.ignoring)
         self._silence = Silence()
         self._name = "this PC"
         self._first = "the first host"
@@ -200,7 +203,10 @@ class Session:
         self._sums = {key: x for key, x in self._sums.items() if key[0] >= message.request}
         exchange = Exchange(self._next, receive_sums, send, stop_if_cancelled)
         try:
-            reply, content = self._compute(message, tensors, exchange)
+            with self._written.noting() as names:
+                reply, content = self._compute(message, tensors, exchange)
+            if isinstance(reply, Done):
+                reply.written = [name[-200:] for name in names]
         except LinkClosedError:
             raise
         except Exception as error:

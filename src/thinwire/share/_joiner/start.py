@@ -19,6 +19,7 @@ from thinwire._base.patching import patch
 from thinwire.share._errors import log_error
 from thinwire.share._joiner.place import Barrier, Place
 from thinwire.share._joiner.terminal import Bars
+from thinwire.share._joiner.written import Written
 from thinwire.share._memory.partner import Handles, Partner
 from thinwire.share._transport.link import Link
 from thinwire.share._transport.shared_link import SharedLink
@@ -57,16 +58,19 @@ class Joiner:
         self._leave = leave
         self._hooks = contextlib.ExitStack()
         self._bars = Bars()
+        self._written = Written()
         self._built: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 
     def __enter__(self) -> Self:
         self._bars.watch(self._hooks)
+        self._written.watch_script()
         when_imported("torch", self._watch)
         when_imported("transformers.trainer", self._watch_trainer)
         return self
 
     def __exit__(self, *_: object) -> None:
         self._hooks.close()
+        self._written.close()
 
     def stop_at(self, places: Callable[[], list[Place]], is_early: bool) -> None:
         """Call this before the script's first line. See `Barrier`."""
@@ -82,7 +86,7 @@ class Joiner:
     def _session(self) -> Session:
         from thinwire.share._joiner.requests import Session
 
-        return Session(self._connect, self._say)
+        return Session(self._connect, self._say, self._written)
 
     def _watch(self, _: object) -> None:
         from thinwire.share._script.watcher import Watcher
@@ -135,6 +139,7 @@ class Joiner:
         modules = [*([] if module is None else [module]), *self._built.values()]
         try:
             _stop_loader_workers()
+            self._written.watch_passes()
             self._session.serve(modules, trainer)
         except BaseException as error:  # the script's own handlers must not see even Ctrl-C
             if isinstance(error, Exception):

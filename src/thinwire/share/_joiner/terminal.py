@@ -58,10 +58,16 @@ class Terminal:
 
     Args:
         say: Prints a line.
+        printing: Gives a context for all that this prints.
     """
 
-    def __init__(self, say: Callable[[str], None]):
+    def __init__(
+        self,
+        say: Callable[[str], None],
+        printing: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
+    ):
         self._say = say
+        self._printing = printing
         self._stream = LastingStream()
         self._is_drawn = False
         self._had_part = False
@@ -70,15 +76,17 @@ class Terminal:
 
     def say(self, text: str) -> None:
         """Print a line in place of the state, which comes back with the next `show`."""
-        self.close()
-        self._say(f"thinwire: {text}")
+        with self._printing():
+            self.close()
+            self._say(f"thinwire: {text}")
 
     def show(self, status: Status) -> None:
         """Replace the state."""
         part = f"computes {100 * status.part:.0f} %" if status.part else "has no work now"
         pause = self._pause if status.part else _LONGEST_PAUSE
         if self._stream.isatty():
-            self._draw(f"this PC {part} | {status.text}")
+            with self._printing():
+                self._draw(f"this PC {part} | {status.text}")
         elif bool(status.part) != self._had_part or _time.now() > self._logged_at + pause:
             self._had_part = bool(status.part)
             self._logged_at = _time.now()

@@ -12,7 +12,7 @@ from thinwire.share._checking.probe import GradOutputs, Outcome, Probe
 from thinwire.share._checking.sketch import Sketch
 from thinwire.share._checking.terms import Terms, WayPlan
 from thinwire.share._checking.veto import Veto, update_pins
-from thinwire.share._errors import InconclusiveError, UndividableError, log_error
+from thinwire.share._errors import PASS_NOISE, InconclusiveError, UndividableError, log_error
 from thinwire.share._joiner.worker import Worker
 from thinwire.share._script.devices import is_out_of_memory, is_usable
 from thinwire.share._script.rows import Cut, single_rows, trial_parts
@@ -191,7 +191,7 @@ def _refuse_repeated_noise(trial: Trial[Any]) -> None:
         raise UndividableError(
             "it draws its samples' noise from a generator or a seed of its own, so each machine "
             "would draw the same",
-            "Passing that noise in with the batch, or using torch's global generator, would help",
+            PASS_NOISE,
         )
 
 

@@ -61,7 +61,13 @@ class Pending:
             verify(reply)
         except (MalformedError, NotFiniteError) as error:
             return self.give_up(error)
+        self.tell_written()
         return reply
+
+    def tell_written(self) -> None:
+        """Say which of the first host's files and trackers lack what the joiner has written."""
+        for name in getattr(self.request.reply, "written", ()):
+            self.replicas.tell_incomplete(printable(name, lines=False))
 
     def note_time(self, seconds: float, elapsed: float) -> None:
         """Note the joiner's time of computing, and the time from the first host's start."""

@@ -6,6 +6,7 @@ import functools
 import itertools
 import math
 import operator
+import re
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -25,8 +26,10 @@ from thinwire.share._dealing.precision import (
 )
 from thinwire.share._errors import MalformedError, UndividableError
 from thinwire.share._joiner.worker import Task
+from thinwire.share._joiner.written import MAX_NAMES
 from thinwire.share._memory.copies import lock_pages
 from thinwire.share._pool.feed import Buffers, Feed, Update
+from thinwire.share._pool.largest import LargestBatch
 from thinwire.share._pool.pool import Pool
 from thinwire.share._pool.reasons import Certainty
 from thinwire.share._script.data_parallel import chunking_of
@@ -87,6 +90,7 @@ class Replicas:
 
     Attributes:
         stream: The exact one if there are two. Each `send` brings it to the present weights.
+        largest: What the first host is known to hold.
         least_rows: The fewest rows that a piece may have.
         is_exact: Whether the last weights that were sent have the first host's bits.
         holder: Weakly, what tells whether a check still needs the copies as they are.
@@ -101,6 +105,7 @@ class Replicas:
         self.in_trainer = "<trainer>" in state.roots
         self.is_on_cpu = state.device.type == "cpu"
         self.of_adapters = False
+        self.largest = LargestBatch()
         self.least_rows = 1
         self.num_effects = 0
         self.is_exact = True
@@ -112,7 +117,9 @@ class Replicas:
         self._num_gpus = max(1, trainer.args.n_gpu) if self.in_trainer else 1
         self._first_structure = pool.first_structures.setdefault(state.roots[""], self.structure)
         self._replicas: dict[Peer, Replica] = {}
+        self._incomplete: set[str] = set()
         self._layout: list[object] = []
+        self._num_trained = len(state.trained)
         self._updated_at = 0
         self._first_work = 0.0
         self._most_work = 0.0
@@ -162,6 +169,20 @@ class Replicas:
         """Say why no joiner computes with this model, and what would help."""
         self.pool.reasons.tell(self.structure, self.name, reason, certainty)
 
+    def tell_incomplete(self, name: str) -> None:
+        """Say that a file or a tracker lacks what a joiner's pass has written to it."""
+        kind = re.sub(r"\d+", "", name)  # numbered files get one line
+        if kind in self._incomplete or len(self._incomplete) >= MAX_NAMES:
+            return
+        self._incomplete.add(kind)
+        advice = "return the values from the model, and write them in the loop"
+        if self.in_trainer:
+            advice = "append plain values to a list in the step, and write them in a callback"
+        self.pool.say_once(
+            f"unlike on one PC, {name} is incomplete: it lacks what a pass of {self.name} writes "
+            f"on a joiner. To keep it whole, {advice}"
+        )
+
     def note_failure(
         self, replica: Replica, reply: object, rows: int, in_check: bool = False
     ) -> None:
@@ -197,6 +218,9 @@ class Replicas:
         if layout == self._layout:
             return False
         self._layout = layout
+        if len(state.trained) > self._num_trained:  # an unfrozen layer keeps its activations
+            self._num_trained = len(state.trained)
+            self.largest.forget()
         self.of_adapters = self.in_trainer and trains_adapters(state)
         self._begin_streams(state.params)
         for replica in self._replicas.values():

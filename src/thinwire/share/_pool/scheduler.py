@@ -97,6 +97,7 @@ class StepState(Enum):
     CHECKED = "computed alone, and repeated by a joiner as a check"
     REPEATED = "sent out, and repeated on the first host after a failure"
     TIMED = "computed alone, to time the first host"
+    LARGEST = "computed alone, since its batch was the largest so far"
     SLOWER = "computed alone, since shared steps had been slower"
     NO_SPEED_UP = "computed alone, since sharing would not have saved time"
     INCONCLUSIVE = "computed alone, since a check had shown nothing"

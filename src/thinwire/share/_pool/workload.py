@@ -38,6 +38,7 @@ from thinwire.share._errors import (
 )
 from thinwire.share._joiner.worker import Task
 from thinwire.share._pool.checks import Checks
+from thinwire.share._pool.largest import BatchSize
 from thinwire.share._pool.pending import Pending
 from thinwire.share._pool.planning import Planning
 from thinwire.share._pool.pool import LOCAL_STEPS, Pool
@@ -76,10 +77,10 @@ class Workload:
     It holds the joiners' standings and measured speeds for this workload, and its `Agenda`. It does
     what the scheduler decides, and reports back what has come of it.
 
-    A way first asks `may_share`, and only then reads the model and calls `run` with a `Strategy`.
-    That strategy's `deal` calls `planning.hosts_for`, and then `pays` or `is_worth`. Its `compute`
-    calls `send` and `track`. After a pass that has stayed whole, the way calls `count_whole`, and
-    `note_whole` once its time is known.
+    A way first asks `may_share` and `is_known_to_fit`. Only then does it read the model, and call
+    `run` with a `Strategy`. That strategy's `deal` calls `planning.hosts_for`, and then `pays` or
+    `is_worth`. Its `compute` calls `send` and `track`. After a pass that has stayed whole, the way
+    calls `count_whole`, and `note_whole` once its time is known.
 
     Args:
         on_alone: Gets why passes stay undivided, and whether that is only for now. By default
@@ -152,6 +153,13 @@ class Workload:
     def may_share(self) -> bool:
         """Whether this pass may be divided or checked. It costs next to nothing to ask."""
         return self._scheduler.may_share(self._agenda, not self.rest and self._has_free_joiner())
+
+    def is_known_to_fit(self, size: BatchSize) -> bool:
+        """If not, the pass stays whole, so that memory runs out where it does under `python`."""
+        fits = self.replicas.largest.covers(size)
+        if not fits:
+            self._scheduler.note(StepState.LARGEST)
+        return fits
 
     def refuse(self, error: Exception) -> None:
         """Leave this workload to the first host, and say why."""

@@ -19,6 +19,7 @@ from thinwire._base import log
 from thinwire.share._errors import MalformedError, UndividableError
 from thinwire.share._script.consumables import Consumable, is_consumable
 from thinwire.share._script.fingerprints import CONTAINERS, fingerprint_of, hooks_of, plain_bytes
+from thinwire.share._script.grafts import Graft
 from thinwire.share._script.libraries import Alias
 from thinwire.share._script.marks import (
     SMALL,
@@ -76,12 +77,14 @@ class Unsent:
     Attributes:
         is_first: See `History.is_first`.
         alias: Set if the first host has the same object at another path too.
+        graft: A copy after all, for a joiner that has no such object.
     """
 
     fingerprint: bytes | None
     is_true: bool
     is_first: bool
     alias: Alias | None = None
+    graft: Graft | None = None
 
 
 @dataclass
@@ -198,16 +201,21 @@ def _replaced(before: dict[Path, object], after: dict[Path, object]) -> list[Pat
     return [path for path in before | after if before.get(path) != after.get(path)]
 
 
-def _unsent(state: State, path: Path, is_first: bool = False) -> Unsent:
+def _fingerprint_at(state: State, path: Path) -> bytes | None:
     value = original_of(state.get(path))
     if path[-1] == HOOKS:
         value = hooks_of(state.holder(path[:-1]))
-    fingerprint = None
     with log.tolerating(f"describing {name_of(path)}"):  # which runs a library's own code
-        fingerprint = fingerprint_of(value)
+        return fingerprint_of(value)
+    return None
+
+
+def _unsent(state: State, path: Path, is_first: bool) -> Unsent:
+    value = original_of(state.get(path))
     is_true = not isinstance(value, CONTAINERS) or bool(value)
     identity = state.identities.get(path)
-    return Unsent(fingerprint, is_true, is_first, identity if type(identity) is Alias else None)
+    alias = identity if type(identity) is Alias else None
+    return Unsent(_fingerprint_at(state, path), is_true, is_first, alias, Graft.of(state, path))
 
 
 def _is_bookkeeping(path: Path) -> bool:
@@ -379,12 +387,16 @@ class Follower:
             paths += (path for path in history.changed if path not in state.marks)
         else:
             paths += _replaced(self._identities, state.identities)
-        return dict.fromkeys(paths)
+        # A list is compared only when the joiner has got its new items.
+        return dict.fromkeys(sorted(paths, key=lambda x: type(state.marks.get(x)) is Items))
 
 
 def apply_changes(state: State, changes: Changes) -> None:
     """On a joiner, make the changes, except for the statistics and what is unsent."""
-    for path, value in changes.values.items():
+    # From the end, since a list's later items move up when one is deleted.
+    deleted = [(path, value) for path, value in changes.values.items() if value is Absent]
+    others = [(path, value) for path, value in changes.values.items() if value is not Absent]
+    for path, value in [*reversed(deleted), *others]:
         present = state.get(path)
         if isinstance(present, torch.Tensor) and isinstance(value, torch.Tensor):
             if isinstance(present, nn.Parameter):
@@ -423,12 +435,14 @@ def hide_if_outdated(state: State, path: Path, unsent: Unsent) -> bool:
     holder = state.holder(path[:-1])
     if holder is Absent or isinstance(holder, tuple):
         return False
+    if unsent.graft and unsent.graft.put_if_missing(state, path):
+        return False
     present = state.get(path)
     if unsent.alias:
         is_same = original_of(present) is original_of(state.get(unsent.alias.path))
         is_outdated = not is_same or type(original_of(present)).__qualname__ != unsent.alias.kind
     else:
-        own = _unsent(state, path).fingerprint
+        own = _fingerprint_at(state, path)
         is_outdated = unsent.fingerprint is None or own != unsent.fingerprint
     if isinstance(holder, type):  # so that a static method stays one
         present = inspect.getattr_static(holder, path[-1], Absent)

@@ -67,6 +67,8 @@ def may_collect(hook: Any) -> bool:
 def holds_settings(cls: type) -> bool:
     if issubclass(cls, nn.Module | torch.utils.data.Dataset | torch.optim.Optimizer):
         return False
+    if str(cls.__module__).startswith("omegaconf."):  # whose attributes are nodes, and no settings
+        return False
     return (
         issubclass(cls, argparse.Namespace | types.SimpleNamespace)
         or dataclasses.is_dataclass(cls)

@@ -143,6 +143,7 @@ class Reading:
             That is only the class where the object's contents have marks. These keep nothing alive.
         inner: The paths of the libraries' objects that were entered, and of all holders in them.
             Each has the path of its outermost such object.
+        aliases: By its id, each object whose attributes have marks.
         stateful: The paths of the objects that have a `state_dict` and no marks, as optimizers do.
         trained: The parameters that need gradients, each once.
         frozen: The other parameters, also those of modules outside the model.
@@ -205,7 +206,7 @@ class Reading:
         self._contents: dict[Path, Any] = {}
         self._leaves: dict[Path, Any] = {}  # whose marks may change while they stay the same object
         self._seen: set[int] = set(map(id, self.roots.values()))
-        self._aliases: dict[int, Alias] = {}  # of the objects whose attributes have marks
+        self.aliases: dict[int, Alias] = {}
         self._num_inner: Counter[Path] = Counter()
         self._visited: set[nn.Module] = set()
         self._outside: dict[str, nn.Module] = {}
@@ -390,8 +391,8 @@ class Reading:
             return
         elif type(value) is torch.dtype:
             self.identities[path] = value
-        elif id(value) in self._aliases:
-            self.identities[path] = self._aliases[id(value)]
+        elif id(value) in self.aliases:
+            self.identities[path] = self.aliases[id(value)]
         elif isinstance(value, torch.Tensor):
             # A global name that the code mentions may be the script's loss.
             is_foreign = path[0].startswith("<") and value.requires_grad
@@ -434,7 +435,7 @@ class Reading:
                 self._add_namespace(path, value)
         elif is_table(value):
             self._mark(path, value, Items(value, self._memo.digests))
-        elif path[:2] in self.attached or _holds_settings(path, type(value)):
+        elif path[:2] in self.attached or holds_settings(type(value)):
             self._add_object(path, value, is_library=False)
         else:
             self._add_library_object(path, value)
@@ -466,7 +467,7 @@ class Reading:
         self.identities[path] = type(value)
         if not is_root:
             self._enter(value)
-            self._aliases[id(value)] = Alias(type(value).__qualname__, path)
+            self.aliases[id(value)] = Alias(type(value).__qualname__, path)
             self._note_inner(path, is_library)
             self._add_excerpt(path, value, functools.partial(followed_attributes, value))
         self._add_class(type(value))
@@ -608,11 +609,6 @@ class Reading:
         self.objects[path] = value
         if type(mark) is not Code:
             self._leaves[path] = value
-
-
-def _holds_settings(path: Path, kind: type) -> bool:
-    """OmegaConf describes each value by a dataclass, which is no setting."""
-    return holds_settings(kind) and not (path[-1] == "_metadata" and is_service(kind))
 
 
 def _globals_in(namespace: dict[str, Any], names: Iterable[str]) -> dict[str, Any]:

@@ -78,16 +78,16 @@ def detached(tree: Any) -> Any:
     return map_tensors(lambda x: x.detach().clone().requires_grad_(x.requires_grad), tree)
 
 
-def outline(tree: Any, depth: int = 0) -> Any:
+def outline(tree: Any, depth: int = 0, *, is_output: bool = False) -> Any:
     """What stays equal from batch to batch: containers, types, dimensions and switches."""
     if isinstance(tree, torch.Tensor):
         return tree.ndim, tree.dtype, tree.requires_grad
     children = children_of(tree) if depth < _MAX_DEPTH else None
     if children is None:
-        if isinstance(tree, float):  # the factor of a loss
+        if isinstance(tree, float) and not is_output:  # the factor of a loss
             return float, tree == 0
         return tree if isinstance(tree, bool | str | Enum) else type(tree)
-    return tuple((key, outline(child, depth + 1)) for key, child in children.items())
+    return tuple((key, outline(x, depth + 1, is_output=is_output)) for key, x in children.items())
 
 
 def children_of(tree: Any) -> dict[Any, Any] | None:

@@ -17,6 +17,7 @@ import torch
 from thinwire._base.patching import patch
 from thinwire.share._dealing.timeline import EndedPass
 from thinwire.share._errors import SEPARATE_STAGES, UndividableError, log_error
+from thinwire.share._pool.largest import BatchSize
 from thinwire.share._pool.pool import Pool
 from thinwire.share._pool.replicas import Replicas
 from thinwire.share._pool.scheduler import StepState
@@ -50,6 +51,7 @@ class SharedTrainer:
         self._placement: Placement | None = None
         self._num_steps = 0
         self._batches: list[Any] = []
+        self._sizes: list[BatchSize] = []
         self._position = 0
         self._losses: deque[torch.Tensor] = deque()
         self._loss: Any = 0.0
@@ -120,6 +122,7 @@ class SharedTrainer:
         self._is_sent = False
         self._start = None
         self._is_dividing = False
+        self._sizes = []
         if self._num_steps == 1:
             try:
                 state = trainer_state(self._trainer)
@@ -128,6 +131,7 @@ class SharedTrainer:
                 self._on_begin(workload.replicas, state)
                 self._training = Training(workload, self._trainer)
                 self._placement = Placement(self._trainer.model)
+                self._sizes = list(map(BatchSize.of, self._batches))
             except Exception as error:
                 log_error("reading the Trainer", error)
                 pool.keep_alone(model_name(self._trainer.model), error)
@@ -138,9 +142,12 @@ class SharedTrainer:
                 pool.scheduler.note_evaluation()
             works = list(map(cost_of, self._batches))
             self._works = {pool.name: sum(works)}
-            self._training.workload.replicas.expect(max(works), self._trainer.args.device)
+            self._sizes = list(map(BatchSize.of, self._batches))
+            workload = self._training.workload
+            workload.replicas.expect(max(works), self._trainer.args.device)
             self._start = self._now()
-            self._is_dividing = self._training.workload.may_share()
+            fits = map(workload.is_known_to_fit, self._sizes)
+            self._is_dividing = workload.may_share() and all(fits)
 
     def _set_modes(self, plain: Step, model: Any) -> bool:
         """Do what `training_step` begins with, before the model is read and its weights are sent.
@@ -201,6 +208,9 @@ class SharedTrainer:
         if self._training and self._placement and (obstacle := self._placement.obstacle()):
             self._training.workload.refuse(obstacle)
         self._placement = None
+        if self._training and not self._is_sent:
+            for size in self._sizes:
+                self._training.workload.replicas.largest.note(size)
         ended = None
         if self._training and self._start:
             work = sum(self._works.values())

@@ -187,11 +187,13 @@ class Done(Message, kw_only=True):
         seconds: The time of computing, without the waits for weights.
         rate: The bytes per second at which the joiner receives.
         awaits_weights: Whether the joiner needs all weights before it begins a task.
+        written: The files and trackers to which the stage has written on the joiner.
     """
 
     seconds: _Seconds
     rate: Annotated[float, msgspec.Meta(ge=1)] = math.inf
     awaits_weights: bool = False
+    written: Annotated[list[_Line], msgspec.Meta(max_length=16)] = []
 
 
 class Failed(Message, kw_only=True):

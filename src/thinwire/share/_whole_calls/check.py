@@ -13,7 +13,7 @@ from thinwire.share._errors import UndividableError
 from thinwire.share._joiner.worker import Worker
 from thinwire.share._script.marks import alike, name_of
 from thinwire.share._script.state import State
-from thinwire.share._whole_calls.effects import refuse_unsendable
+from thinwire.share._whole_calls.effects import refuse_unsendable, without_refilled
 
 ALL_OUTPUTS = range(sys.maxsize)
 
@@ -36,12 +36,13 @@ class _WholeCallTrials:
     def run(self, terms: Terms) -> None:
         """All that a call changes must be able to come back with its outputs."""
         both_passes = self.call.probe(self.worker.model, self.state)
-        refuse_unsendable(both_passes.effects)
+        effects = without_refilled(self.state, both_passes.effects)
+        refuse_unsendable(effects)
         if both_passes.outcome.norms is None:
             raise UndividableError("a checkpoint updates its batch norm in the backward pass")
-        if both_passes.effects:
+        if effects:
             of_forward = probe(self.call.new_pass(self.worker, self.state)).effects
-            for path, mark in both_passes.effects.items():
+            for path, mark in effects.items():
                 if path not in of_forward or not alike(mark, of_forward[path]):
                     raise UndividableError(f"its backward pass sets {name_of(path)}")
         self.call.plan.has_noise = both_passes.still.has_noise

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from thinwire.share._errors import MalformedError, SurpriseError, UndividableError
+from thinwire.share._errors import RETURN_INSTEAD, MalformedError, SurpriseError, UndividableError
 from thinwire.share._script.following import flat_statistics, set_statistics
 from thinwire.share._script.marks import Absent, Items, Kept, Path, is_in_place, name_of
 from thinwire.share._script.state import State
@@ -21,6 +21,28 @@ Effect = tuple[int, str, Any]
 _CONTAINERS = (list, tuple, set, deque)
 
 
+def without_refilled(state: State, changes: Mapping[Path, Any]) -> dict[Path, Any]:
+    """The changes, apart from the lists that only have other items, since those have own marks.
+
+    MONAI's DynUNet keeps its outputs in such a list, which several of its layers hold.
+    """
+    lists = {
+        path: mark
+        for path, mark in changes.items()
+        if isinstance(mark, Items) and is_in_place(state.marks.get(path), mark)
+    }
+    refilled = {
+        mark.identity
+        for path, mark in lists.items()
+        if mark.length == state.marks[path].length and _has_marked_items(state, path, mark.length)
+    }
+    return {x: y for x, y in changes.items() if not (x in lists and y.identity in refilled)}
+
+
+def _has_marked_items(state: State, path: Path, length: int) -> bool:
+    return all(isinstance(state.marks.get((*path, index)), Kept) for index in range(length))
+
+
 def refuse_unsendable(changes: Mapping[Path, Any]) -> None:
     """Raise an `UndividableError` unless a joiner can send each of these new marks' values."""
     for path, mark in changes.items():
@@ -28,7 +50,7 @@ def refuse_unsendable(changes: Mapping[Path, Any]) -> None:
         if not (mark is Absent or type(mark) in PLAIN or isinstance(mark, Kept) or is_short):
             raise UndividableError(
                 f"its call also changes {name_of(path)}, which a joiner can't send back",
-                "Returning that value instead would help",
+                RETURN_INSTEAD,
             )
 
 
@@ -36,7 +58,7 @@ def effects_of(
     before: State, after: State, changed: Sequence[Path], known: Sequence[Path]
 ) -> list[Effect]:
     """On a joiner. Raises a SurpriseError for a change that no call on the first host has made."""
-    marks = {path: after.marks.get(path, Absent) for path in changed}
+    marks = without_refilled(before, {path: after.marks.get(path, Absent) for path in changed})
     refuse_unsendable(marks)
     positions = {path: position for position, path in enumerate(known)}
     effects: list[Effect] = []

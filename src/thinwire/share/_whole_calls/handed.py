@@ -22,7 +22,7 @@ from thinwire.share._script.bulk import data_of, set_data
 from thinwire.share._script.gradients import spare_hooks
 from thinwire.share._script.marks import Path
 from thinwire.share._script.state import State
-from thinwire.share._script.trees import map_tensors
+from thinwire.share._script.trees import map_tensors, plain_data
 from thinwire.share._whole_calls.failures import Origin
 
 WeightValues = Sequence[torch.Tensor]
@@ -198,7 +198,7 @@ class _Root(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, gradients: list[torch.Tensor], *outputs: torch.Tensor) -> torch.Tensor:
         ctx.gradients = gradients
-        return outputs[0].new_empty(0)
+        return plain_data(outputs[0]).new_empty(0)
 
     @staticmethod
     def backward(ctx: Any, *_: Any) -> Any:

@@ -8,9 +8,9 @@ import torch
 from torch import nn
 
 from thinwire._base.torch_internals import accumulation_hooks, gradient_hooks
-from thinwire.share._calls.graph import DOUBLE, INNER, INSPECTED, RETURN_IT
+from thinwire.share._calls.graph import DOUBLE, INNER, INSPECTED
 from thinwire.share._calls.way import BackwardPass
-from thinwire.share._errors import UndividableError
+from thinwire.share._errors import RETURN_IT, UndividableError
 from thinwire.share._script.reads import has_kept_gradients
 
 _ONE_ADAPTER = (

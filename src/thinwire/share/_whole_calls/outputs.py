@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from thinwire.share._errors import MalformedError, SurpriseError, UndividableError
+from thinwire.share._errors import RETURN_TENSORS, MalformedError, SurpriseError, UndividableError
 from thinwire.share._script.trees import PLAIN, children_of, map_tensors, with_children
 
 Form = Any
@@ -46,9 +46,7 @@ def form_of(tree: Any, tensors: list[torch.Tensor], depth: int = 0) -> Form:
     children = _children(tree)
     if children is None or depth >= _MAX_DEPTH or not all(type(key) in PLAIN for key in children):
         name = "sparse tensor" if isinstance(tree, torch.Tensor) else type(tree).__name__
-        raise UndividableError(
-            f"it returns a {name}, which a joiner can't send", "Tensors and numbers would help"
-        )
+        raise UndividableError(f"it returns a {name}, which a joiner can't send", RETURN_TENSORS)
     forms = [form_of(child, tensors, depth + 1) for child in children.values()]
     if type(tree) in _SEQUENCES.values():
         return [type(tree).__name__, forms]

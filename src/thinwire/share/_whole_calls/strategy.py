@@ -14,6 +14,13 @@ import torch
 from thinwire._base.torch_internals import copy_each, version
 from thinwire.seeds import seed_for
 from thinwire.share._calls.deferred import Deferred, Withheld
+from thinwire.share._calls.metadata import (
+    Source,
+    give_metadata,
+    metadata_of,
+    own_metadata,
+    source_of,
+)
 from thinwire.share._calls.probe import sketch_inputs, sketch_outputs
 from thinwire.share._calls.task import (
     CallTask,
@@ -25,7 +32,7 @@ from thinwire.share._calls.task import (
 from thinwire.share._checking.noise import epsilon_of_model
 from thinwire.share._checking.sketch import Sketch
 from thinwire.share._checking.terms import Plan, Result
-from thinwire.share._errors import MalformedError, RepeatError
+from thinwire.share._errors import MalformedError, RepeatError, SurpriseError
 from thinwire.share._joiner.check import Cue
 from thinwire.share._pool.checks import Check
 from thinwire.share._pool.reference import AddedGradients
@@ -67,6 +74,8 @@ class CallProfile:
         effects: The paths that a call has changed.
         unwanted: The places of the outputs that the script has neither differentiated nor read.
         wanted: The places of the others.
+        sources: Where the metadata of the outputs at each place comes from.
+        carriers: The positions of the inputs that have had metadata then.
         size: The bytes of a call's outputs and effects, for `work`.
         reached: The positions of the parameters that a call has given a gradient.
         has_other_noise: Whether some joiner can't draw the first host's random numbers.
@@ -77,6 +86,8 @@ class CallProfile:
     effects: list[Path] = field(default_factory=list)
     unwanted: set[OutputPath] = field(default_factory=set)
     wanted: set[OutputPath] = field(default_factory=set)
+    sources: dict[OutputPath, Source] = field(default_factory=dict)
+    carriers: list[int] = field(default_factory=list)
     size: int = 0
     work: float = 1.0
     reached: set[int] = field(default_factory=set)
@@ -188,6 +199,8 @@ class CallInTurn:
         """Have that joiner compute the forward pass, and take its outputs. Blocks."""
         profile = self._profile
         workload = self._workload
+        if self._carriers() != profile.carriers:
+            raise SurpriseError("the metadata of its inputs changes from call to call")
         is_other = profile.has_other_noise or workload.pool.has_other_device(deal.peer)
         has_noise = is_other and profile.plan.has_noise
         with workload.replicas.stream.summing_ahead(state.params):
@@ -314,12 +327,28 @@ class CallInTurn:
         places = list(output_paths(output))
         floats = (x for x, y in zip(places, self.outputs, strict=True) if y.is_floating_point())
         profile.unwanted.update(floats)
+        self._note_metadata(places)
         tensors = [*self.outputs, *tensors_of([state.get(path) for path in changed])]
         profile.size = sum(tensor.nbytes for tensor in [*tensors, *norms_of(state)])
         profile.work = self.work
         self._workload.speeds.traffic = sum(x.nbytes for x in tensors_of(self._inputs)) / self.work
         dtypes = {autocast, *(tensor.dtype for tensor in self.outputs)}
         self._checked = _Checked(check, sketch_outputs(self.outputs), places, dtypes)
+
+    def _note_metadata(self, places: Sequence[OutputPath]) -> None:
+        profile = self._profile
+        inputs = tensors_of(self._inputs)
+        sources: dict[OutputPath, Source] = {}
+        for place, output in zip(places, self.outputs, strict=True):
+            source = source_of(output, inputs)
+            if sources.setdefault(place, source) != source:  # a list's items have one place
+                raise own_metadata(type(output))
+        profile.sources = sources
+        profile.carriers = self._carriers()
+        profile.wanted.update(place for place, source in sources.items() if source is not None)
+
+    def _carriers(self) -> list[int]:
+        return [position for position, x in enumerate(tensors_of(self._inputs)) if metadata_of(x)]
 
     def _take(
         self,
@@ -343,7 +372,9 @@ class CallInTurn:
         places = list(output_paths(forms.build(returned.form, attached[:count])))
         tensors = list(attached)
         replayed = _Replayed(handed, self._profile, self._owed, self._pause)
+        inputs = tensors_of(self._inputs)
         for index, (layout, place) in enumerate(zip(returned.layouts, places, strict=False)):
+            give_metadata(attached[index], self._profile.sources.get(place), inputs)
             if layout.is_withheld:
                 compute = functools.partial(replayed.output, index, place)
                 tensors[index] = Deferred.of(attached[index], compute)

@@ -14,11 +14,12 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from thinwire._base.torch_internals import FOR_ALTERNATING_BATCHES, FOR_SHARING, version
-from thinwire.share._calls.graph import INNER, RETURN_IT, MarkedCall
+from thinwire.share._calls.graph import INNER, MarkedCall
 from thinwire.share._calls.task import GradOutputs
 from thinwire.share._calls.way import BackwardPass, Call, Event, Forward, Surroundings
 from thinwire.share._dealing.timeline import EndedPass
-from thinwire.share._errors import FullGpuError, UndividableError, log_error
+from thinwire.share._errors import RETURN_IT, FullGpuError, UndividableError, log_error
+from thinwire.share._pool.largest import BatchSize
 from thinwire.share._pool.replicas import Replica
 from thinwire.share._pool.rollback import Rollback
 from thinwire.share._pool.scheduler import StepState
@@ -65,6 +66,7 @@ class _WholeRecord:
     Attributes:
         strategy: None once that pass is over, so that a kept loss holds nothing.
         is_late: Whether its gradient counts in the next step.
+        size: Set if its backward pass will show that batches of this size fit.
     """
 
     strategy: CallInTurn | None
@@ -72,6 +74,7 @@ class _WholeRecord:
     device: torch.device
     start: Moment
     work: float
+    size: BatchSize | None
     forward: Stopwatch
     backward: Stopwatch
 
@@ -210,11 +213,16 @@ class WholeCalls:
         if not (is_delayed or self.loop.position):
             # Its time may call for timing the first host alone, which no call in a round can do.
             self._rounds.end()
+        size = BatchSize.of(call.inputs)
+        # The first of several micro-batches has the room that `.grad` takes in the others.
+        shows_fit = self.loop.position > 0 or self.loop.length <= 1
         forward = self._stopwatch(device)
         self._is_computing = True
         try:
             with computing_with(self.loop.params, predicted):
-                result = workload.run(strategy, state) if state and workload.may_share() else None
+                result = None
+                if state and workload.may_share() and workload.is_known_to_fit(size):
+                    result = workload.run(strategy, state)
                 if result is None:
                     self._owed.finish_own(state)
                     self._memory.before_own_call(device)
@@ -233,6 +241,7 @@ class WholeCalls:
             device=device,
             start=start,
             work=strategy.work,
+            size=size if shows_fit else None,
             forward=forward,
             backward=self._stopwatch(device),
         )
@@ -371,6 +380,8 @@ class WholeCalls:
             handed.may_wait = False
         if handed and self._owed:
             self._writes.watch(handed.state)
+        if record.size and not strategy.remote:
+            self.workload.replicas.largest.note(record.size)
         strategy.close()
         self._memory.after_backward()
         backward.works[host] += self.workload.seconds_alone(record.work)

@@ -1,0 +1,191 @@
+"""Notices what a pass writes: files, the terminal, and trackers such as TensorBoard.
+
+What a joiner's pass writes stays on the joiner, and a joiner may not choose what the first host
+writes. So the first host gets only the names, and tells the user. Nothing here needs torch.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import operator
+import os
+import sys
+import traceback
+import weakref
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from thinwire._base import log
+from thinwire._base.patches import TRACKERS
+from thinwire._base.patching import patch, this_thread
+
+TERMINAL = "the terminal"
+
+MAX_NAMES = 8
+"""A pass may write a file for each sample."""
+
+Note = Callable[[str, Any], None]
+"""Gets a path that is written, and the file if that stays open."""
+
+_HOUSEKEEPING = (
+    *("thinwire", "torch", "triton", "numba", "filelock"),
+    *("tensorboard", "tensorboardX", "wandb", "mlflow"),  # whose threads write at any time
+)
+_OF_STANDARD_LIBRARY = ("importlib", "tempfile", "warnings", "_py_warnings")
+"""What these packages write is a compiler's cache, a warning or the like, and no result."""
+
+_WRAPPERS = (__name__, "thinwire._base.patching", "thinwire.hosts._share.overlay")
+
+_NATIVE_WRITERS = {
+    "torch.save": (1, "f"),
+    "safetensors.torch.save_file": (1, "filename"),
+    "cv2.imwrite": (0, "filename"),
+}
+"""The functions that get past Python's `open`, each with the position and name of its path."""
+
+
+@contextlib.contextmanager
+def noting_opens(note: Note) -> Iterator[None]:
+    """Note each file that this thread opens for writing."""
+    thread = this_thread()
+
+    def opened(plain: Callable[..., Any], file: Any, mode: Any = "r", *rest: Any, **more: Any):
+        result = plain(file, mode, *rest, **more)
+        if this_thread() == thread and not set(str(mode)).isdisjoint("wax+"):
+            _note_path(note, file, result)
+        return result
+
+    with patch("builtins.open", opened), patch("io.open", opened):
+        yield
+
+
+@contextlib.contextmanager
+def noting_native_writes(note: Note) -> Iterator[None]:
+    """Note the files of the `_NATIVE_WRITERS` that have been imported."""
+    thread = this_thread()
+
+    def write(position: int, name: str, plain: Callable[..., Any], /, *args: Any, **more: Any):
+        if this_thread() == thread:
+            _note_path(note, args[position] if position < len(args) else more.get(name), None)
+        return plain(*args, **more)
+
+    with contextlib.ExitStack() as patches:
+        for target, path in _NATIVE_WRITERS.items():
+            if module := sys.modules.get(target.rpartition(".")[0]):
+                patches.enter_context(patch(target, functools.partial(write, *path), on=module))
+        yield
+
+
+def _note_path(note: Note, path: Any, file: Any) -> None:
+    if isinstance(path, str | bytes | os.PathLike) and _is_result():
+        name = os.fsdecode(path)
+        if name != os.devnull:
+            note(name, file)
+
+
+def _is_result() -> bool:
+    """Whether the present write is the script's or the model's, by the code that has made it."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        module = str(frame.f_globals.get("__name__"))
+        package = module.partition(".")[0]
+        if package in _OF_STANDARD_LIBRARY:
+            return False
+        if not (module in _WRAPPERS or package in sys.stdlib_module_names):
+            return package not in _HOUSEKEEPING
+    return False
+
+
+class Written:
+    """Where a joiner's passes write.
+
+    `watch_script` comes before the script, which may open its logs at any time, and `watch_passes`
+    once the script has built all that it ever will. Each request then runs inside `noting`.
+    """
+
+    def __init__(self) -> None:
+        self._files: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
+        self._positions: dict[Any, int] = {}
+        self._names: dict[str, None] | None = None  # while a request runs
+        self._patches = contextlib.ExitStack()
+
+    def watch_script(self) -> None:
+        """Note the files that are opened from now on."""
+        self._patches.enter_context(noting_opens(self._note_file))
+
+    def watch_passes(self) -> None:
+        """Watch the terminal, and the libraries that the script has imported."""
+        self._patches.enter_context(noting_native_writes(self._note_file))
+        for stream in ("stdout", "stderr"):
+            with log.tolerating(f"watching {stream}"):  # the script may have put anything there
+                printed = patch(f"sys.{stream}.write", self._print, on=getattr(sys, stream))
+                self._patches.enter_context(printed)
+        for owner, (tracker, functions) in TRACKERS.items():
+            module, _, inner = owner.partition(":")
+            found = sys.modules.get(module)
+            with contextlib.suppress(AttributeError):  # as in a script that has started no run
+                found = operator.attrgetter(inner)(found) if inner else found
+                for function in functions.split() if found is not None else ():
+                    target = f"{owner.replace(':', '.')}.{function}"
+                    around = functools.partial(self._track, tracker)
+                    self._patches.enter_context(patch(target, around, on=found))
+
+    def close(self) -> None:
+        """Leave all libraries as they were."""
+        self._patches.close()
+
+    @contextlib.contextmanager
+    def noting(self) -> Iterator[dict[str, None]]:
+        """Gives an ordered set, which has the names of all that the block has written to."""
+        names = self._names = {}
+        self._positions = self._read_positions()
+        try:
+            yield names
+        finally:
+            self._note_moved_files()
+            self._names = None
+
+    @contextlib.contextmanager
+    def ignoring(self) -> Iterator[None]:
+        """Around thinwire's own lines, which a script may copy from the terminal into its log."""
+        self._note_moved_files()
+        names = self._names
+        self._names = None
+        try:
+            yield
+        finally:
+            self._names = names
+            self._positions = self._read_positions()
+
+    def _note(self, name: str) -> None:
+        if self._names is not None and len(self._names) < MAX_NAMES:
+            self._names[name] = None
+
+    def _note_file(self, path: str, file: Any) -> None:
+        # The joiner's folder is a copy of the first host's.
+        name = path.removeprefix(os.path.join(os.getcwd(), ""))
+        self._note(name)
+        if file is not None:
+            self._files[file] = name
+
+    def _print(self, plain: Callable[..., Any], *args: Any) -> Any:
+        if self._names is not None and _is_result():
+            self._note(TERMINAL)
+        return plain(*args)
+
+    def _track(self, tracker: str, plain: Callable[..., Any], /, *args: Any, **more: Any) -> Any:
+        self._note(tracker)
+        return plain(*args, **more)
+
+    def _read_positions(self) -> dict[Any, int]:
+        """A CSV writer holds its file's `write`, so only the position shows all writes."""
+        positions = {}
+        for file in list(self._files):
+            with contextlib.suppress(OSError, ValueError):  # it is closed, or is a pipe
+                positions[file] = file.tell()
+        return positions
+
+    def _note_moved_files(self) -> None:
+        for file, position in self._read_positions().items():
+            if position != self._positions.get(file, position):
+                self._note(self._files[file])
