@@ -167,6 +167,8 @@ def test_qlora_in_bfloat16_with_an_evaluation_on_two_gpus(gpu_share, frameworks)
         # A micro-batch of one sample can't be split, which would change bfloat16's rounding.
         args = arguments(rows=1, batches=2, bf16=True, gradient_checkpointing=True,
             eval_strategy="steps", eval_steps=4, max_steps=4)
+        # A batch that is the longest so far would stay on the first host.
+        TEXTS["data_collator"].pad_to_multiple_of = 8
         train(hf.Trainer(model, args, eval_dataset=TEXTS["train_dataset"], **TEXTS))
     """
     gpu_share(BASE, ON_GPU, script).is_pythons(part=0.1)

@@ -225,14 +225,17 @@ for layer in base.model.layers:
     layer.forward = functools.partial(checkpointed, layer.forward, buffers)
 
 # Later releases of TRL would put a loss of their own in the model.
-# Three of the first steps have the longest packed batch so far, and stay on the first host.
-args = trl.SFTConfig(**SETTINGS | dict(learning_rate=1e-3, max_steps=12), loss_type="nll",
+args = trl.SFTConfig(**SETTINGS | dict(learning_rate=1e-3), loss_type="nll",
     gradient_checkpointing=False, padding_free=PACKED, max_length=None)
 trainer = SFTTrainer(model, args, train_dataset=datasets.Dataset.from_dict({"text": texts()}),
     processing_class=tokenizer, callbacks=[Witness])
 if PACKED:
-    trainer.data_collator = lambda rows, plain=trainer.data_collator: plain(rows) | {
-        "packed_seq_lengths": torch.tensor([len(row["input_ids"]) for row in rows]).int()}
+    def pack(rows, plain=trainer.data_collator):
+        # Equally long packs, since one that is the longest so far stays on the first host.
+        rows = [{key: x[:n] for key, x in row.items()} for row, n in zip(rows, (4, 2, 3, 4))]
+        lengths = torch.tensor([len(row["input_ids"]) for row in rows]).int()
+        return plain(rows) | {"packed_seq_lengths": lengths}
+    trainer.data_collator = pack
 trainer.train()
 assert sorted(os.environ["USED"].split()) == ["checkpoint", "fetch", "lora", "loss", "step"]
 """
