@@ -23,12 +23,13 @@ import torch.distributed as dist
 
 from thinwire._backend import operations
 from thinwire._backend.connections import Connections
-from thinwire._backend.operations import REDUCTIONS, exchange, reduced
+from thinwire._backend.estimates import gathered, summands
+from thinwire._backend.members import Members
+from thinwire._backend.operations import REDUCTIONS, collect, collect_from_all, exchange, reduced
 from thinwire._backend.work import Program, Work
 from thinwire.errors import InputError
 from thinwire.wire._place import is_encrypted
 from thinwire.wire.backend_choice import WIRE, device_without_backend
-from thinwire.wire.base import Comm
 from thinwire.wire.packet import DTYPES
 from thinwire.wire.rendezvous import Meeting
 
@@ -120,7 +121,7 @@ class WireGroup(dist.ProcessGroup):
         """An operation that only moves tensors: those to send by receiver, outputs by sender."""
         unique = {id(x): x for x in _dense(name, list(sent.values()))}
 
-        def program(comm: Comm, flats: list[torch.Tensor]) -> Tensors:
+        def program(comm: Members, flats: list[torch.Tensor]) -> Tensors:
             flat_of = dict(zip(unique, flats, strict=True))
             return exchange(comm, name, {r: flat_of[id(x)] for r, x in sent.items()}, into)
 
@@ -146,7 +147,7 @@ class WireGroup(dist.ProcessGroup):
         if op != "SUM":
             _dense(f"all_reduce with {op}", tensors)
 
-        def program(comm: Comm, flats: list[torch.Tensor]) -> Tensors:
+        def program(comm: Members, flats: list[torch.Tensor]) -> Tensors:
             return [
                 operations.sum_sparse(comm, x)
                 if x.is_sparse
@@ -163,9 +164,9 @@ class WireGroup(dist.ProcessGroup):
         root, op = self._root(opts), _reduction(opts, tensors)
         senders = range(self.size() if self.rank() == root else 0)
 
-        def program(comm: Comm, flats: list[torch.Tensor]) -> Tensors:
-            parts = exchange(comm, "reduce", {root: flats[0]}, dict.fromkeys(senders, flats[0]))
-            return [reduced(parts, op)] if parts else []
+        def program(comm: Members, flats: list[torch.Tensor]) -> Tensors:
+            parts = collect(comm, "reduce", {root: flats[0]}, dict.fromkeys(senders, flats[0]))
+            return [reduced(summands("reduce", parts, op), op)] if parts else []
 
         return self._collective(program, tensors, tensors if senders else [], opts)
 
@@ -189,7 +190,7 @@ class WireGroup(dist.ProcessGroup):
         """`parts` has one tensor for each rank, for one output after the other."""
         op, size = _reduction(opts, _dense("reduce_scatter", parts)), self.size()
 
-        def program(comm: Comm, flats: list[torch.Tensor]) -> Tensors:
+        def program(comm: Members, flats: list[torch.Tensor]) -> Tensors:
             results = []
             for i, output in enumerate(outputs):
                 sent = dict(enumerate(flats[i * size : (i + 1) * size]))
@@ -214,7 +215,7 @@ class WireGroup(dist.ProcessGroup):
         # A receiver's values needn't come from its accelerator.
         inputs = tensors if x.is_cpu or self.rank() == root else []
 
-        def program(comm: Comm, flats: list[torch.Tensor]) -> Tensors:
+        def program(comm: Members, flats: list[torch.Tensor]) -> Tensors:
             flat = flats[0] if flats else torch.empty(x.numel(), dtype=x.dtype, device="cpu")
             return [operations.broadcast(comm, flat, root)]
 
@@ -222,8 +223,12 @@ class WireGroup(dist.ProcessGroup):
 
     def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> Work:
         into = self._by_rank("all_gather", outputs if torch.is_tensor(inputs) else _one(outputs))
-        own: torch.Tensor = _one(inputs)
-        return self._exchange("all_gather", dict.fromkeys(into, own), into, opts)
+        own, *results = _dense("all_gather", [_one(inputs), *into.values()])
+
+        def program(comm: Members, flats: list[torch.Tensor]) -> Tensors:
+            return operations.all_gather(comm, flats[0], into)
+
+        return self._collective(program, [own], results, opts)
 
     def all_gather_single(self, output: Any, input: Any, opts: Any = None) -> Work:
         return self.all_gather_single_coalesced([output], [input], opts)
@@ -232,9 +237,11 @@ class WireGroup(dist.ProcessGroup):
         for whole, part in zip(outputs, _dense("all_gather", inputs), strict=True):
             self._check_whole("all_gather", whole, part)
 
-        def program(comm: Comm, flats: list[torch.Tensor]) -> Tensors:
-            each = [dict.fromkeys(range(comm.size), flat) for flat in flats]
-            return [torch.cat(exchange(comm, "all_gather", parts, parts)) for parts in each]
+        def program(comm: Members, flats: list[torch.Tensor]) -> Tensors:
+            return [
+                torch.cat(operations.all_gather(comm, flat, dict.fromkeys(range(comm.size), flat)))
+                for flat in flats
+            ]
 
         return self._collective(program, inputs, outputs, opts)
 
@@ -244,7 +251,13 @@ class WireGroup(dist.ProcessGroup):
     def gather(self, outputs: Any, inputs: Any, opts: Any = None) -> Work:
         root = self._root(opts)
         into = self._by_rank("gather", _one(outputs)) if self.rank() == root else {}
-        return self._exchange("gather", {root: _one(inputs)}, into, opts)
+        own, *results = _dense("gather", [_one(inputs), *into.values()])
+
+        def program(comm: Members, flats: list[torch.Tensor]) -> Tensors:
+            parts = collect(comm, "gather", {root: flats[0]}, into)
+            return gathered("gather", parts, into, comm.repeats) if parts else []
+
+        return self._collective(program, [own], results, opts)
 
     def gather_single(self, output: Any, input: Any, opts: Any = None) -> Work:
         if self.rank() != self._root(opts):
@@ -280,8 +293,8 @@ class WireGroup(dist.ProcessGroup):
     def barrier(self, opts: Any = None) -> Work:
         nothing = dict.fromkeys(range(self.size()), torch.empty(0, device="cpu"))
 
-        def program(comm: Comm, _: list[torch.Tensor]) -> Tensors:
-            exchange(comm, "barrier", nothing, nothing)
+        def program(comm: Members, _: list[torch.Tensor]) -> Tensors:
+            collect_from_all(comm, "barrier", nothing[0], nothing)
             return []
 
         return self._collective(program, [], [], opts)
@@ -295,7 +308,7 @@ class WireGroup(dist.ProcessGroup):
     # Between two ranks. These don't wait for the group's other operations.
 
     def send(self, tensors: Any, dst: int, tag: int = 0) -> Work:
-        def program(comm: Comm, flats: list[torch.Tensor]) -> Tensors:
+        def program(comm: Members, flats: list[torch.Tensor]) -> Tensors:
             return exchange(comm, "send", {dst: flats[0]}, {})
 
         work = self._message(self.rank(), dst, tag, program, [_one(tensors)], [])
@@ -307,7 +320,7 @@ class WireGroup(dist.ProcessGroup):
         receive that the script has given up doesn't keep the process from ending."""
         output = _one(tensors)
 
-        def program(comm: Comm, _: list[torch.Tensor]) -> Tensors:
+        def program(comm: Members, _: list[torch.Tensor]) -> Tensors:
             return exchange(comm, "send", {}, {src: output})
 
         return self._message(src, self.rank(), tag, program, [], [output])

@@ -12,9 +12,10 @@ from collections.abc import Callable, Mapping, Sequence
 import torch
 
 from thinwire import collectives
-from thinwire.collectives._moves import rank_in_run, take
+from thinwire._backend.estimates import gathered, refuse, summands
+from thinwire._backend.members import Members
+from thinwire.collectives._moves import take
 from thinwire.errors import InputError
-from thinwire.wire.base import Comm
 from thinwire.wire.packet import DTYPES, Packet
 
 REDUCTIONS: dict[str, Callable[[torch.Tensor, torch.Tensor], torch.Tensor]] = {
@@ -30,9 +31,14 @@ REDUCTIONS: dict[str, Callable[[torch.Tensor, torch.Tensor], torch.Tensor]] = {
 """By the name of torch's `ReduceOp`."""
 
 
-def exchange(
-    comm: Comm, tag: str, sent: Mapping[int, torch.Tensor], expected: Mapping[int, torch.Tensor]
-) -> list[torch.Tensor]:
+_RELAYED = 16 << 10
+"""Up to so many bytes, a tensor for all ranks of a group that `goes_on` is sent through rank 0. A
+larger one would cross that host's link too often, and takes a round trip more instead."""
+
+Tensors = Mapping[int, torch.Tensor]
+
+
+def exchange(comm: Members, tag: str, sent: Tensors, expected: Tensors) -> list[torch.Tensor]:
     """Send tensors to some ranks, and receive tensors from some. Blocks.
 
     Args:
@@ -46,24 +52,63 @@ def exchange(
 
     Raises:
         InputError: a rank has sent another size or dtype.
+        PeerDiedError: a sender is lost.
     """
+    received = []
+    for rank, part in zip(expected, collect(comm, tag, sent, expected), strict=True):
+        received.append(refuse(tag, comm.rank_in_run(rank)) if part is None else part)
+    return received
+
+
+def collect(comm: Members, tag: str, sent: Tensors, expected: Tensors) -> list[torch.Tensor | None]:
+    """As `exchange`, with None for a lost sender in a group that `goes_on`."""
     unique = {id(x): x for x in sent.values()}
-    packets = {key: Packet.of(_sendable(x), kind="dense") for key, x in unique.items()}
+    packets = {key: _packet(x) for key, x in unique.items()}
     # Each rank begins with another receiver, so that they don't all share one link at first.
     for rank in sorted(sent, key=lambda rank: (rank - comm.rank) % comm.size):
         if rank != comm.rank:
             comm.post(rank, packets[id(sent[rank])], tag)
-    received = []
-    for rank, like in expected.items():
-        packet = packets[id(sent[rank])] if rank == comm.rank else take(comm, rank, tag)
-        [flat] = packet.buffers
-        if flat.nbytes != like.nbytes or flat.dtype != _sent_dtype(like.dtype):
-            raise InputError(
-                f"{tag}: rank {rank_in_run(comm, rank)} sent {flat.numel()} x {flat.dtype}, but "
-                f"rank {rank_in_run(comm, comm.rank)} expects {like.numel()} x {like.dtype}"
-            )
-        received.append(flat.view(like.dtype) if len(flat) else flat.to(like.dtype))
-    return received
+    own = packets[id(sent[comm.rank])] if comm.rank in sent else None
+    return [_receive(comm, tag, rank, like, own) for rank, like in expected.items()]
+
+
+def collect_from_all(
+    comm: Members, tag: str, own: torch.Tensor, expected: Tensors
+) -> list[torch.Tensor | None]:
+    """As `collect`, where each rank sends one tensor to all. The survivors miss the same parts."""
+    if not comm.goes_on:
+        return collect(comm, tag, dict.fromkeys(expected, own), expected)
+    if max(like.nbytes for like in expected.values()) <= _RELAYED:
+        packet = _packet(own)
+        comm.post_to_all(packet, tag)
+        return [_receive(comm, tag, rank, like, packet) for rank, like in expected.items()]
+
+    def collect_among(living: Members) -> list[torch.Tensor | None]:
+        ranks = [living.rank_in_run(rank) for rank in range(living.size)]
+        likes = dict(enumerate(expected[rank] for rank in ranks))
+        came = exchange(living, tag, dict.fromkeys(likes, own), likes)
+        return list(map(dict(zip(ranks, came, strict=True)).get, expected))
+
+    return comm.among_survivors(collect_among)
+
+
+def _packet(flat: torch.Tensor) -> Packet:
+    return Packet.of(_sendable(flat), kind="dense")
+
+
+def _receive(
+    comm: Members, tag: str, rank: int, like: torch.Tensor, own: Packet | None
+) -> torch.Tensor | None:
+    packet = own if rank == comm.rank else comm.packet_of(rank, tag)
+    if packet is None:
+        return None
+    [flat] = packet.buffers
+    if flat.nbytes != like.nbytes or flat.dtype != _sent_dtype(like.dtype):
+        raise InputError(
+            f"{tag}: rank {comm.rank_in_run(rank)} sent {flat.numel()} x {flat.dtype}, but "
+            f"rank {comm.rank_in_run(comm.rank)} expects {like.numel()} x {like.dtype}"
+        )
+    return flat.view(like.dtype) if len(flat) else flat.to(like.dtype)
 
 
 def _sent_dtype(dtype: torch.dtype) -> torch.dtype:
@@ -76,18 +121,38 @@ def _sendable(flat: torch.Tensor) -> torch.Tensor:
     return flat.view(dtype) if len(flat) else flat.to(dtype)
 
 
-def broadcast(comm: Comm, flat: torch.Tensor, root: int) -> torch.Tensor:
-    """The root's tensor, written into `flat`. Blocks."""
-    collectives.broadcast(comm, _sendable(flat), root, "broadcast")
+def broadcast(comm: Members, flat: torch.Tensor, root: int) -> torch.Tensor:
+    """The root's tensor; `flat` may be overwritten. Blocks."""
+
+    def broadcast_among(living: Members) -> None:
+        ranks = [living.rank_in_run(rank) for rank in range(living.size)]
+        if root not in ranks:
+            refuse("broadcast", root)
+        collectives.broadcast(living, _sendable(flat), ranks.index(root), "broadcast")
+
+    if not comm.goes_on:
+        collectives.broadcast(comm.all_of_them("broadcast"), _sendable(flat), root, "broadcast")
+    elif flat.nbytes > _RELAYED:
+        comm.among_survivors(broadcast_among)
+    elif comm.rank == root:
+        comm.post_to_all(_packet(flat), "broadcast")
+    else:
+        return exchange(comm, "broadcast", {}, {root: flat})[0]
     return flat
 
 
-def all_reduce(comm: Comm, flat: torch.Tensor, op: str) -> torch.Tensor:
+def all_gather(comm: Members, flat: torch.Tensor, expected: Tensors) -> list[torch.Tensor]:
+    """Every rank's tensor, with the size and dtype of the expected one. Blocks."""
+    parts = collect_from_all(comm, "all_gather", flat, expected)
+    return gathered("all_gather", parts, expected, comm.repeats)
+
+
+def all_reduce(comm: Members, flat: torch.Tensor, op: str) -> torch.Tensor:
     """The reduction over all ranks; `flat` may be overwritten. Blocks."""
     if op in ("SUM", "AVG") and flat.dtype != torch.bool and flat.nbytes > _DIRECT:
-        return _divided(collectives.all_reduce(comm, flat), op, comm.size)
-    everybody = dict.fromkeys(range(comm.size), flat)
-    return reduced(exchange(comm, "all_reduce", everybody, everybody), op)
+        return _divided(collectives.all_reduce(comm.all_of_them("all_reduce"), flat), op, comm.size)
+    parts = collect_from_all(comm, "all_reduce", flat, dict.fromkeys(range(comm.size), flat))
+    return reduced(summands("all_reduce", parts, op), op)
 
 
 _DIRECT = 4096
@@ -105,8 +170,9 @@ def _divided(total: torch.Tensor, op: str, size: int) -> torch.Tensor:
     return total.div(size, rounding_mode=None if total.is_floating_point() else "trunc")
 
 
-def sum_sparse(comm: Comm, x: torch.Tensor) -> torch.Tensor:
+def sum_sparse(comm: Members, x: torch.Tensor) -> torch.Tensor:
     """The sum of all ranks' sparse COO tensors, as of an embedding's gradient. Blocks."""
+    comm = comm.all_of_them("all_reduce")
     x = x.coalesce()
     own = Packet.of(x.indices(), x.values(), kind="sparse")
     for rank in range(comm.size):

@@ -17,13 +17,13 @@ import torch
 import torch.distributed as dist
 
 from thinwire._backend.connections import Connections
+from thinwire._backend.estimates import current_repeats
+from thinwire._backend.members import Members
 from thinwire.errors import DeadlineError, ThinwireError
-from thinwire.wire.among import Among
-from thinwire.wire.base import ANY, Arrival, Comm, Posted, Tag, Task
-from thinwire.wire.packet import Packet
+from thinwire.wire.base import Comm, Posted, Task
 from thinwire.wire.staging import HostCopy, on_accelerator
 
-Program = Callable[[Comm, list[torch.Tensor]], Sequence[torch.Tensor]]
+Program = Callable[[Members, list[torch.Tensor]], Sequence[torch.Tensor]]
 """Gets the group and the flat inputs in main memory, and returns a value for each output."""
 
 _THREAD_SAFE = ("cuda", "xpu")
@@ -31,24 +31,6 @@ _THREAD_SAFE = ("cuda", "xpu")
 
 _SLICE = 0.25
 """Seconds. Windows delivers Ctrl-C only between two waits."""
-
-
-class _Members(Among):
-    """A group's ranks. Each wait ends at the group's timeout, and the last posts are remembered."""
-
-    def __init__(self, comm: Comm, ranks: Sequence[int], timeout: float):
-        super().__init__(comm, ranks)
-        self._timeout = timeout
-        self.last_posts: dict[int, Posted] = {}
-
-    def post(
-        self, dst: int, packet: Packet, tag: Tag = 0, *, after: Posted | None = None
-    ) -> Posted:
-        posted = self.last_posts[dst] = super().post(dst, packet, tag, after=after)
-        return posted
-
-    def wait(self, src: int = ANY, tag: Tag = 0, deadline: float | None = None) -> Arrival:
-        return super().wait(src, tag, deadline or self._timeout)
 
 
 class Work(dist.Work):
@@ -80,6 +62,7 @@ class Work(dist.Work):
         super().__init__()
         self._connections, self._ranks, self._timeout = connections, ranks, timeout
         self._key, self._program = key, program
+        self._repeats = current_repeats()
         # `data`, because a collective is no change that autograd should know of.
         self._inputs = [_on_host(x.data) for x in inputs]
         self._outputs = self.returns = list(outputs)
@@ -107,7 +90,7 @@ class Work(dist.Work):
     # On the communication thread.
 
     def _run(self, comm: Comm) -> None:
-        members = _Members(comm, self._ranks, self._timeout)
+        members = Members(comm, self._ranks, self._timeout, self._repeats)
         try:
             previous = self._previous
             if previous is not None and previous._task is not None:
@@ -164,7 +147,7 @@ class Work(dist.Work):
             others = ", ".join(str(r) for r in self._ranks if r != self._connections.comm.rank)
             raise DeadlineError(f"{own} waited {limit:g} s for an operation with rank {others}")
         if self._ended_at is not None and now > self._ended_at + self._timeout:
-            slow = [str(self._ranks[r]) for r, posted in self._unsent.items() if not posted.left]
+            slow = [str(rank) for rank, posted in self._unsent.items() if not posted.left]
             if slow:
                 raise DeadlineError(
                     f"{own} waited {self._timeout:g} s for rank {', '.join(slow)} to take its data"

@@ -9,12 +9,13 @@ from typing import Any
 import msgspec
 import torch
 
+from thinwire.wire._survivors import post_to_all
 from thinwire.wire.base import Comm, Tag
 from thinwire.wire.packet import Packet
 
 
 def share(comm: Comm, value: Any, tag: Tag) -> list[Any]:
-    """Every rank's value, by rank; all ranks call. Blocks.
+    """Every rank's value, by rank; all ranks call. Blocks. A lost rank's is rank 0's.
 
     Args:
         comm: this rank's endpoint.
@@ -26,13 +27,19 @@ def share(comm: Comm, value: Any, tag: Tag) -> list[Any]:
 
 def start_share(comm: Comm, value: Any, tag: Tag) -> Callable[[], list[Any]]:
     """Begin a `share`, which travels beside what follows. Returns the wait for its values."""
-    packet = packed(value)
-    others = [r for r in range(comm.size) if r != comm.rank]
-    for peer in others:
-        comm.post(peer, packet, tag)
-    return lambda: [
-        value if r == comm.rank else unpacked(comm.wait(r, tag).packet) for r in range(comm.size)
-    ]
+    post_to_all(comm, [r for r in range(comm.size) if r != comm.rank], packed(value), tag)
+
+    def wait() -> list[Any]:
+        values: list[Any] = []
+        for rank in range(comm.size):
+            if rank == comm.rank:
+                values.append(value)
+                continue
+            packet = comm.wait(rank, tag).packet
+            values.append(values[0] if packet is None and comm.may_lose else unpacked(packet))
+        return values
+
+    return wait
 
 
 def gather(comm: Comm, value: Any, tag: Tag) -> list[Any]:

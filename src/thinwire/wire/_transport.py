@@ -29,6 +29,7 @@ from thinwire.wire._channel import ABORT, ACK, ALIVE, FINISHED, LEAVE, Channel, 
 from thinwire.wire._deadlock import HEADLINE, Position, Report, ScriptWatch, find_deadlock
 from thinwire.wire._liveness import Liveness
 from thinwire.wire._loop import Loop, Waiter
+from thinwire.wire._lost import ALL, SUSPECT, VERDICT, LostRanks
 from thinwire.wire._outbox import Outbox, Soon
 from thinwire.wire.base import ANY, Arrival, Losses, Posted, Tag, as_tag
 from thinwire.wire.meter import Meter, PeerMeter
@@ -112,13 +113,15 @@ class Transport:
         losses: `strict` or `elastic`.
         max_queued: bytes posted to one process that its link has not taken, at most.
         deadline: seconds for which nothing may move before a wait ends.
+        may_lose: whether rank 0 may decide that a strict run goes on without a host.
 
     Attributes:
         address: of this machine, that packets leave from; None alone.
         host_ids: by rank; empty for one that has never been here.
         hosts: see `Comm`.
         heartbeat: tells the others that this process is alive, and knows it of them.
-        gone: endpoints that are not here: "finished", "died" or "absent" so far.
+        gone: endpoints that are not here: "finished", "died", "lost" or "absent" so far.
+        lost: the ranks that the run has gone on without; None unless it may.
         loss: the first death, under strict losses.
         broken: what a program of this process raised that nobody waits for.
         away: by endpoint of another process: the connection to it.
@@ -133,6 +136,7 @@ class Transport:
         losses: Losses,
         max_queued: int,
         deadline: float = 300.0,
+        may_lose: bool = False,
     ):
         self.rank = meeting.rank
         self.size = meeting.size
@@ -163,6 +167,7 @@ class Transport:
         self.heartbeat = Heartbeat(
             self, deadline, meeting.lines, drops=meeting.late_join is not None
         )
+        self.lost = LostRanks(self) if may_lose else None
         if self.num_endpoints > 1:
             self.heartbeat.begin()
         _transports.add(self)
@@ -243,7 +248,7 @@ class Transport:
         if endpoint in self.gone:
             return
         self._depart(endpoint, "finished")
-        self._broadcast(FINISHED, endpoint, b"")
+        self._broadcast(FINISHED, endpoint, self.lost.goodbye() if self.lost else b"")
 
     def leave(self) -> None:
         """Tell every process that this one will close its connections."""
@@ -251,6 +256,8 @@ class Transport:
 
     def abort(self, cause: Loss) -> None:
         """Tell every process why this one ends early."""
+        if self.lost is not None:
+            self.lost.on_abort()
         text = cause.text.encode()[:60_000].decode(errors="ignore")
         self._broadcast(ABORT, self.rank, msgspec.msgpack.encode((cause.rank, text)))
 
@@ -262,6 +269,14 @@ class Transport:
     # In.
 
     def _came(self, src: int, dst: int, key: bytes, packet: Packet) -> None:
+        if self.gone.get(src) == "lost":  # it was read together with the reason for that
+            return
+        if dst == ALL and self.lost is not None:
+            self.lost.pass_on(src, key, packet)
+            self._came(src, self.rank, key, packet)
+            if self.lost.has_ended(src):
+                self._depart(src, "finished")
+            return
         if (endpoint := self.endpoints.get(dst)) is None:
             raise InputError(f"a message for endpoint {dst}, which is not in this process")
         counter = endpoint.meter.peers[src]
@@ -270,7 +285,8 @@ class Transport:
 
     def _told(self, channel: Channel, kind: int, src: int, payload: bytes) -> None:
         if kind == FINISHED:
-            self._depart(src, "finished")
+            if self.lost is None or self.lost.has_ended(src, payload):
+                self._depart(src, "finished")
         elif kind == LEAVE:
             channel.leaving = True
             channel.send(encode(ACK, self.rank, 0, b""))
@@ -280,9 +296,12 @@ class Transport:
         elif kind == ABORT:
             channel.leaving = True
             rank, text = msgspec.msgpack.decode(payload, type=tuple[int, str])
-            self._died(channel.peer, rank, text)
+            if self.lost is None or not self.lost.suspect(channel.peer, text):
+                self.died(channel.peer, rank, text)
         elif kind == ALIVE:
             self.heartbeat.heard(channel, payload)
+        elif kind in (SUSPECT, VERDICT) and self.lost is not None:
+            self.lost.told(channel, kind, payload)
 
     def _emit_local(self, item: tuple[int, int, bytes, Packet]) -> bool:
         src, dst, key, packet = item
@@ -311,7 +330,9 @@ class Transport:
 
     # Waiting.
 
-    def take(self, endpoint: Endpoint, src: int, key: bytes, tag: Tag) -> Arrival | None:
+    def take(
+        self, endpoint: Endpoint, src: int, key: bytes, tag: Tag, needs: Sequence[int] = ()
+    ) -> Arrival | None:
         """What a wait gets now: an arrival, a departure, an error raised, or None. What came before
         a loss is given before it is told: a rank that can see for itself what is wrong says it."""
         if self.broken is not None:
@@ -325,6 +346,11 @@ class Transport:
             if self.num_endpoints == 1:
                 raise DeadlockError(f"{self.name(endpoint.rank)} is alone and waits for a message")
             return None
+        if self.lost is not None:
+            if (rank := self.lost.departure(endpoint.rank, src, key, needs)) is not None:
+                return Arrival(rank, tag, None, self.now())
+            if src == ANY and len(self.lost.ranks) == len(self.gone):
+                return None  # the last survivor's tasks still get messages from its own script
         return self._departure(endpoint, src, tag)
 
     def look(
@@ -427,10 +453,18 @@ class Transport:
         """Close a connection; unless its process has said goodbye, that has died."""
         channel.close()
         if not channel.leaving and self._living(channel.peer):
-            self._died(channel.peer, channel.peer, f"{self.full_name(channel.peer)} {how}")
+            text = f"{self.full_name(channel.peer)} {how}"
+            if self.lost is None or not self.lost.suspect(channel.peer, text):
+                self.died(channel.peer, channel.peer, text)
         self._wake_all()
 
-    def _died(self, process: int, cause: int, text: str) -> None:
+    def leave_behind(self, rank: int) -> None:
+        """The run goes on without this rank, so nothing further of it is read."""
+        self.channels[rank].close()
+        self.gone[rank] = "lost"
+        self._wake_all()
+
+    def died(self, process: int, cause: int, text: str) -> None:
         """A process has died or aborted; `cause` is the endpoint that began it."""
         living = self._living(process)
         if self.losses == "strict" and self.loss is None and living:
@@ -451,6 +485,8 @@ class Transport:
 
     def close(self) -> None:
         """Close every connection."""
+        if self.lost is not None:
+            self.lost.close()
         self.heartbeat.end()
         for channel in self.channels.values():
             channel.close()
@@ -582,7 +618,7 @@ class Heartbeat:
         """Add the script's position to its state, and fail the waits if no rank can go on."""
         transport = self._transport
         failure = transport.loss.text if transport.loss else str(transport.broken or "")
-        states = {process: self._said(process) for process in transport.channels}
+        states = {p: self._said(p) for p in transport.channels if transport.gone.get(p) != "lost"}
         # `_said` makes up a state for a process that isn't heard.
         hears_all = all(x is self._states.get(p, (0, None))[1] for p, x in states.items())
         own.position = script.position(now, own.step, hears_all or bool(failure))

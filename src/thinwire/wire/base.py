@@ -161,6 +161,8 @@ class Comm(ABC):
             It is equal on all ranks, because collectives choose their routes by it.
         losses: what happens when a rank dies. With "strict", every wait raises `PeerDiedError`.
             With "elastic", a wait returns an arrival whose `packet` is None.
+        may_lose: whether a "strict" run may go on without a joiner of `run --hosts`. Only
+            thinwire's own methods do.
         meter: counts the bytes that this endpoint sent and received, and the time that it waited.
         step: the current training step, which the program sets. Errors and injected faults use it.
         simulated: whether time is simulated, so that computation takes time only through `spend`.
@@ -184,6 +186,7 @@ class Comm(ABC):
 
     simulated: bool = False
     in_hook: bool = False
+    may_lose: bool = False
     meetings: dict[Any, Any] | None = None
     phases: Phases | None = None
     hosts: tuple[int, ...] | None = None

@@ -11,6 +11,7 @@ which rank failed and how. Why plain TCP and no messaging library: docs/decision
 
 from __future__ import annotations
 
+import copy
 import logging
 import math
 import os
@@ -28,6 +29,7 @@ from thinwire.errors import DeadlineError, InputError
 from thinwire.wire._channel import Channel, encode_packet, head_of, outlasting_silence
 from thinwire.wire._deadlock import ScriptWatch
 from thinwire.wire._loop import Waiter
+from thinwire.wire._lost import ALL, losses_are_allowed
 from thinwire.wire._place import is_invited, outlasting_downloads
 from thinwire.wire._task import Run, SocketTask
 from thinwire.wire._transport import Endpoint, Loss, Transport
@@ -64,6 +66,7 @@ def connect(
     max_queued: int = 4 << 30,
     watch: Callable[[list[int], int], None] | None = None,
     capacity: int = 0,
+    may_lose: bool = False,
 ) -> SocketComm:
     """Join the run that the environment describes; alone (size 1) without one.
 
@@ -86,6 +89,7 @@ def connect(
             size.
         capacity: if not 0, the run has so many ranks and begins with those that were started. A
             process may take a free rank later, see `Entrance`. For elastic losses, without servers.
+        may_lose: whether the program can go on without a joiner, where `run --hosts` allows that.
 
     Raises:
         RendezvousError: the ranks cannot find or accept each other.
@@ -105,6 +109,7 @@ def connect(
         keep_freed_memory()
     deadline = outlasting_silence(deadline)
     common = {"losses": losses, "number of servers": str(num_servers)}
+    may_lose = may_lose and losses_are_allowed()
     meeting = meet(
         {**common, **(expected or {})},
         interface=interface,
@@ -114,7 +119,7 @@ def connect(
         allow_late=capacity > 0,
     )
     meeting.size = capacity or meeting.size
-    transport = Transport(meeting, num_servers, losses, max_queued, deadline)
+    transport = Transport(meeting, num_servers, losses, max_queued, deadline, may_lose)
     run = Run(transport, deadline, warn_after, faults, spend, meeting.store)
     transport.loop.begin()
     run.stop.install()
@@ -130,7 +135,7 @@ def open_for_tasks(meeting: Meeting, meter: Meter, warn_after: float) -> SocketC
     It leaves SIGTERM to the script's own run, and it adds its traffic to `meter`.
     """
     deadline = outlasting_silence(300.0)
-    transport = Transport(meeting, 0, "strict", 1 << 62, deadline)
+    transport = Transport(meeting, 0, "strict", 1 << 62, deadline, losses_are_allowed())
     endpoint = transport.endpoints[transport.rank]
     endpoint.meter = meter
     comm = SocketComm(Run(transport, deadline, warn_after, None, None, None), endpoint)
@@ -162,6 +167,7 @@ class SocketComm(Comm):
         self.size = transport.size
         self.num_servers = transport.num_endpoints - transport.size
         self.losses = transport.losses
+        self.may_lose = transport.lost is not None
         self.meter = endpoint.meter
         self.store = run.store
         self._run = run
@@ -170,6 +176,7 @@ class SocketComm(Comm):
         self._endpoint = endpoint
         self._key = key
         self._debt = 0.0
+        self._needs: Sequence[int] = ()
         if key is None:  # tasks go on beside the program whose time is counted
             self.phases = self.meter.phases = Stopwatch()
 
@@ -238,6 +245,50 @@ class SocketComm(Comm):
             if phases is not None:
                 phases.enter(before)
 
+    def post_to_self(self, packet: Packet, tag: Tag) -> None:
+        """Send a packet to this rank's own wait for `ANY`, which another thread may be in."""
+        item = (self.rank, self.rank, self._run.encode((self._key, tag)), packet)
+        with self._loop.lock:
+            self._check_open()
+            self._transport.post(self._endpoint, self.rank, item, packet, Posted(), None, 0.0)
+
+    # Going on without a rank; see `_survivors.py`.
+
+    @property
+    def lost(self) -> tuple[int, ...]:
+        """The ranks that the run has gone on without, in the order of their loss."""
+        return () if self._transport.lost is None else self._transport.lost.ranks
+
+    def needing(self, ranks: Sequence[int]) -> SocketComm:
+        """This endpoint, with waits that also end when any of these ranks is lost."""
+        twin = copy.copy(self)
+        twin._needs = ranks
+        return twin
+
+    def post_through_first(self, packet: Packet, tag: Tag) -> Posted:
+        """Send a packet to rank 0, which passes it on to all others."""
+        transport, posted = self._transport, Posted()
+        item = encode_packet(self.rank, ALL, self._run.encode((self._key, tag)), packet)
+        assert transport.lost is not None
+        with self._loop.lock:
+            self._check_open()
+            transport.lost.count_sent()
+            transport.post(self._endpoint, 0, item, packet, posted, None, 0.0)
+        return posted
+
+    def post_unless_lost(self, packet: Packet, tag: Tag) -> bool:
+        """Send a packet to all ranks that are needed or, if one is lost, to none. Returns which."""
+        key = self._run.encode((self._key, tag))
+        with self._loop.lock:
+            self._check_open()
+            if any(rank in self._needs for rank in self.lost):
+                return False
+            for rank in self._needs:
+                if rank != self.rank:
+                    item = encode_packet(self.rank, rank, key, packet)
+                    self._transport.post(self._endpoint, rank, item, packet, Posted(), None, 0.0)
+        return True
+
     def _check_here(self, dst: int, packet: Packet) -> None:
         if dst == self.rank or not 0 <= dst < self._transport.num_endpoints:
             raise InputError(
@@ -269,7 +320,7 @@ class SocketComm(Comm):
         key = self._run.encode((self._key, tag))
         with loop.lock:
             self._check_open()
-            arrival = transport.take(endpoint, src, key, tag)
+            arrival = transport.take(endpoint, src, key, tag, self._needs)
         if arrival is not None:
             return arrival
         phases = self.phases
@@ -319,7 +370,7 @@ class SocketComm(Comm):
     ) -> Arrival:
         """What comes, or the error of a wait that ends without."""
         with self._loop.lock:
-            arrival = self._transport.take(self._endpoint, src, key, tag)
+            arrival = self._transport.take(self._endpoint, src, key, tag, self._needs)
             if arrival is not None:
                 return arrival
             if key in self._endpoint.waiters:
@@ -354,7 +405,7 @@ class SocketComm(Comm):
             with self._loop.lock:
                 if waiter.found is not None:  # since that look, by the other thread
                     return waiter.take(tag)
-                arrival = self._transport.take(self._endpoint, waiter.src, key, tag)
+                arrival = self._transport.take(self._endpoint, waiter.src, key, tag, self._needs)
                 waiter.ready = False
             if arrival is not None:
                 return arrival

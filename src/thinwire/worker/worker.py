@@ -13,6 +13,7 @@ import torch
 
 from thinwire import collectives
 from thinwire._base.flat import Flat, Layer, pieces, widened
+from thinwire.collectives._surviving import SurvivingSum
 from thinwire.collectives.pieces import PIECES_ABOVE, all_reduce_in_pieces
 from thinwire.compress.differences import outer_kernels
 from thinwire.errors import InputError
@@ -129,6 +130,7 @@ class Worker(Training):
     ):
         seed = replica.plan.seed
         self._group = group
+        self._sum = SurvivingSum()
         self.comm = comm
         self.rank = comm.rank
         self.size = comm.size
@@ -462,7 +464,7 @@ class Worker(Training):
             with self.phase("wait"):  # sends, waits and sums, all in one
                 return self._group.all_reduce(x)
         with self.phase("merge"):
-            return collectives.all_reduce(self.comm, x)
+            return self._sum(self.comm, x)
 
     def all_reduce_in_pieces(
         self,

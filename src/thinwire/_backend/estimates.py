@@ -1,0 +1,141 @@
+"""What a collective returns in the place of a lost rank, and where no honest answer exists.
+
+A sum of a few numbers, or a gather of one, is a metric or a flag, for which the survivors' mean is
+a fair estimate. Anything larger is the lost rank's own data, such as its predictions.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import pickle
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import NoReturn
+
+import torch
+
+from thinwire.wire import _lost
+
+FEW = 8
+"""Numbers in a sum, at most. Scripts stack a loss, a count and some metrics into one tensor."""
+
+on_estimate: list[Callable[[], None]] = []
+"""Called, by any thread, whenever a script gets an estimate."""
+
+
+class Repeats:
+    """A block in which gathers of any size repeat the first rank's part for a lost rank. Its owner
+    knows what the parts mean.
+
+    Attributes:
+        ranks: those whose parts were missing so far, which is the same on all survivors.
+        are_new: whether the last gather has missed a rank that the one before had.
+    """
+
+    def __init__(self) -> None:
+        self.ranks: set[int] = set()
+        self.are_new = False
+
+
+_blocks = threading.local()
+
+
+@contextlib.contextmanager
+def repeating_for_lost() -> Iterator[Repeats]:
+    """Open such a block for this thread's collectives."""
+    outer, _blocks.repeats = current_repeats(), Repeats()
+    try:
+        yield _blocks.repeats
+    finally:
+        _blocks.repeats = outer
+
+
+def current_repeats() -> Repeats | None:
+    """The innermost block that this thread is in."""
+    return getattr(_blocks, "repeats", None)
+
+
+def gather_objects(gather: Callable[[], object]) -> bool:
+    """Call torch's `all_gather_object` so that a lost rank's object is the first rank's. Returns
+    whether one was. Blocks."""
+    while True:
+        with repeating_for_lost() as repeats:
+            try:
+                gather()
+                return bool(repeats.ranks)
+            except (pickle.UnpicklingError, EOFError):
+                # A rank that is lost after the gather of the sizes may cut the repeated bytes
+                # short. All survivors have the same bytes, so all of them try again.
+                if not repeats.are_new:
+                    raise
+
+
+def note_estimate() -> None:
+    """A script gets an estimate."""
+    for call in on_estimate:
+        call()
+
+
+def refuse(name: str, rank: int) -> NoReturn:
+    """A collective can't do without a lost rank."""
+    _lost.refuse(f"the script's {name}", rank)
+
+
+def gathered(
+    name: str,
+    parts: Sequence[torch.Tensor | None],
+    expected: Mapping[int, torch.Tensor],
+    repeats: Repeats | None,
+) -> list[torch.Tensor]:
+    """Every rank's part of a gather, given None for the lost ranks."""
+    lost, present = _split(parts)
+    sizes = {like.numel() for like in expected.values()}
+    if lost and repeats is not None and len(sizes) == 1:
+        repeats.are_new = not repeats.ranks.issuperset(lost)
+        repeats.ranks.update(lost)
+        return [present[0] if part is None else part for part in parts]
+    if lost and sizes != {1}:
+        refuse(name, lost[0])
+    # An integer may be an index or a size, of which a mean could be one that no rank has.
+    return _filled(parts, by_mean=present[0].is_floating_point())
+
+
+def summands(name: str, parts: Sequence[torch.Tensor | None], op: str) -> list[torch.Tensor]:
+    """Every rank's part of a reduction, given None for the lost ranks."""
+    lost, present = _split(parts)
+    if lost and (len(present[0]) > FEW or _has_slots(parts)):
+        refuse(name, lost[0])
+    return _filled(parts, by_mean=op in ("SUM", "AVG") and present[0].dtype != torch.bool)
+
+
+def _split(parts: Sequence[torch.Tensor | None]) -> tuple[list[int], list[torch.Tensor]]:
+    lost = [rank for rank, part in enumerate(parts) if part is None]
+    return lost, [part for part in parts if part is not None]
+
+
+def _has_slots(parts: Sequence[torch.Tensor | None]) -> bool:
+    """Whether a sum is a gather: each rank has written its values into its own part of zeros.
+
+    >>> _has_slots([torch.tensor([1, 2, 0, 0]), None]), _has_slots([torch.tensor([1, 0]), None])
+    (True, False)
+    """
+    rows = [(rank, part) for rank, part in enumerate(parts) if part is not None]
+    width, rest = divmod(len(rows[0][1]), len(parts))
+    # One rank's number beside zeros is more likely a loss beside a count of errors.
+    if rest or width * len(rows) < 2:
+        return False
+    counts = [(rank, part.view(len(parts), -1).count_nonzero(1)) for rank, part in rows]
+    return all(0 < count[rank] == count.sum() for rank, count in counts)
+
+
+def _filled(parts: Sequence[torch.Tensor | None], by_mean: bool) -> list[torch.Tensor]:
+    lost, present = _split(parts)
+    if not lost:
+        return present
+    note_estimate()
+    stand_in = present[0]
+    if by_mean:
+        mean = torch.stack(present).to(torch.promote_types(stand_in.dtype, torch.float64)).mean(0)
+        is_whole = not (stand_in.is_floating_point() or stand_in.is_complex())
+        stand_in = (mean.round() if is_whole else mean).to(stand_in.dtype)
+    return [stand_in if part is None else part for part in parts]

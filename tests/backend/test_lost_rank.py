@@ -1,0 +1,167 @@
+"""What the script's collectives and thinwire's own exchanges give when a rank is lost."""
+
+import itertools
+import os
+import signal
+import threading
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from thinwire._backend import estimates
+from thinwire.collectives._surviving import SurvivingSum
+from thinwire.errors import PeerDiedError
+from thinwire.runtime.control import share
+from thinwire.testing.processes import Ended, run_processes
+from thinwire.wire._lost import Decider, allow_losses
+from thinwire.wire._transport import Transport
+from thinwire.wire.sockets import connect
+
+pytestmark = [pytest.mark.distributed, pytest.mark.slow]
+
+
+def on_hosts(program, hosts, *args):
+    env = {"THINWIRE_BACKEND": "thinwire", "THINWIRE_HOSTS": "1"}
+    env_of = [{"THINWIRE_HOST_ID": host} for host in hosts]
+    return run_processes(program, len(hosts), *args, env=env, env_of=env_of, deadline=120)
+
+
+def die_unheard_by(deaf, after=0):
+    """Only so many further packets reach that rank, and this process is killed in a moment."""
+    post, count = Transport.post, itertools.count()
+
+    def lossy(transport, src, dst, item, packet, posted, *rest):
+        if dst != deaf or next(count) < after:
+            post(transport, src, dst, item, packet, posted, *rest)
+
+    Transport.post = lossy
+    threading.Timer(2.0, os.kill, [os.getpid(), signal.SIGKILL]).start()
+
+
+def gathered(x):
+    parts = [torch.empty_like(x) for _ in range(dist.get_world_size())]
+    dist.all_gather(parts, x)
+    return torch.stack(parts)
+
+
+def reduced(values, op=dist.ReduceOp.SUM, group=None):
+    dist.all_reduce(x := torch.tensor(values), op, group)
+    return x.tolist()
+
+
+def broadcast(rank, count, root):
+    dist.broadcast(x := torch.full((count,), rank), root)
+    return x.unique().tolist()
+
+
+def refusal(function, *args):
+    try:
+        return function(*args)
+    except PeerDiedError as error:
+        return str(error)
+
+
+def collectives(rank, size):
+    allow_losses(Decider(lambda: True, lambda *_: None))
+    dist.init_process_group("gloo")
+    pair, with_lost = dist.new_group([0, 1]), dist.new_group([0, 2])
+    noted, seen = [], {}
+    estimates.on_estimate.append(lambda: noted.append(1))
+    dist.barrier()
+    if rank == 2:
+        die_unheard_by(1)
+    seen["before"] = reduced([1.0 + rank])  # rank 0 passes rank 2's number on
+    with estimates.repeating_for_lost() as repeats:  # rank 0 has all parts, and rank 1 doesn't
+        seen["large"] = gathered(torch.full((9000,), rank))[:, 0].tolist(), repeats.ranks
+    dist.barrier()
+    seen["broadcasts"] = [broadcast(rank, n, root) for n in (1, 9000) for root in (0, 1)]
+    seen["pair"], seen["exact so far"] = reduced([1.0] * 99, group=pair)[0], not noted
+    seen["sums"] = reduced([1.0 + rank, 10.0]), reduced([7]), reduced([rank], dist.ReduceOp.MAX)
+    seen["gathers"] = (
+        gathered(torch.tensor(1.0 + rank)).tolist(),
+        gathered(torch.tensor(5)).tolist(),
+    )
+    seen["noted"] = bool(noted)
+    seen["refused"] = [
+        refusal(gathered, torch.ones(2)),
+        refusal(gathered, torch.ones(9000)),
+        refusal(reduced, [1.0] * 9),
+        refusal(reduced, [1.0] * 9000),
+        refusal(reduced, [float(slot // 2 == rank) for slot in range(6)]),
+        refusal(broadcast, rank, 1, 2),
+        refusal(broadcast, rank, 9000, 2),
+        refusal(dist.all_gather_object, [None] * 3, [1, 2]),
+        refusal(dist.recv, torch.ones(1), 2),
+        refusal(dist.all_to_all_single, torch.ones(3), torch.ones(3)),
+    ]
+    return seen, refusal(dist.barrier, with_lost) if rank == 0 else None
+
+
+def test_survivors_get_equal_estimates_and_nothing_in_place_of_a_lost_ranks_data():
+    (seen, of_subgroup), (other, _), victim = on_hosts(collectives, "abc")
+    assert victim == Ended(-signal.SIGKILL)
+    assert seen == other
+    assert all("rank 2 is lost" in text for text in [*seen.pop("refused"), of_subgroup])
+    assert seen == {
+        "before": [6.0],
+        "large": ([0, 1, 0], {2}),
+        "broadcasts": [[0], [1], [0], [1]],
+        "pair": 2.0,
+        "exact so far": True,
+        "sums": ([4.5, 30.0], [21], [1]),
+        "gathers": ([1.0, 2.0, 1.5], [5, 5, 5]),
+        "noted": True,
+    }
+
+
+def exchanges(rank, size):
+    allow_losses(Decider(lambda: True, lambda *_: None))
+    with connect(may_lose=True) as comm:
+        share(comm, None, "start")
+        if rank == 2:  # a value, and all but the ring's last part, so that rank 1 has the sum
+            die_unheard_by(0, after=4)
+        values = share(comm, 10 * rank, "values")
+        total = SurvivingSum()(comm, torch.full((200_000,), 1.0 + rank))
+        return values, total.unique().tolist(), share(comm, 10 + rank, "values"), comm.lost
+
+
+def test_a_sum_that_breaks_off_is_repeated_and_a_host_is_lost_with_all_its_ranks():
+    first, second, victim, sibling = on_hosts(exchanges, "abcc")
+    assert first == second == ([0, 10, 20, 30], [6.0], [10, 11, 10, 10], (2, 3))
+    assert isinstance(sibling, PeerDiedError)
+    assert victim == Ended(-signal.SIGKILL)
+
+
+def needed_by_a_joiner(rank, size):
+    allow_losses(Decider(lambda: True, lambda *_: None))
+    with connect(may_lose=True) as comm:
+        share(comm, None, "start")
+        if rank == 2:
+            os.kill(os.getpid(), signal.SIGKILL)
+        share(comm, None, "lost")
+        if rank == 1:
+            estimates.refuse("recv", 2)
+        share(comm, None, "end")
+
+
+def test_a_survivor_that_needs_the_lost_ranks_values_is_no_further_loss():
+    first, _, _ = on_hosts(needed_by_a_joiner, "abc")
+    assert isinstance(first, PeerDiedError)
+    assert "the script's recv needs the lost rank's values" in str(first)
+
+
+def never_summed(rank, size, goes_on):
+    allow_losses(Decider(lambda: goes_on, lambda *_: None))
+    with connect(may_lose=True) as comm:
+        share(comm, None, "start")
+        if rank == 2:
+            os.kill(os.getpid(), signal.SIGKILL)
+        SurvivingSum()(comm, torch.ones(9))
+
+
+@pytest.mark.parametrize(("hosts", "goes_on"), [("abcd", False), ("abac", True)])
+def test_a_loss_ends_the_run_if_rank_0_says_so_or_it_is_on_the_first_host(hosts, goes_on):
+    first, second, _, last = on_hosts(never_summed, hosts, goes_on)
+    for error in first, second, last:
+        assert (type(error), error.rank) == (PeerDiedError, 2)
