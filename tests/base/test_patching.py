@@ -167,6 +167,8 @@ def test_the_pinned_releases_have_every_name_of_the_registry():
     on_objects = {
         "PartialState.process_index",
         "BatchSamplerShard.batch_sampler",
+        "BatchSamplerShard.num_processes",
+        "BatchSamplerShard.process_index",
         "DistributedDataParallel.reducer",
         "DistributedDataParallel.logger",
         "Optimizer.train",

@@ -160,7 +160,7 @@ if os.environ["RANK"] == "0":
 def test_a_scripts_error_is_told_on_every_host(pc):
     a, b = pc("a", torch=True), pc("b", torch=True)
     a.write(PLAIN | {"t.py": CAUSE_FIRST + DDP})
-    b.join(a.host("t.py", "data/target.txt", "fail"))
+    b.join(a.host("--require-all", "t.py", "data/target.txt", "fail"))
     for machine in (a, b):
         machine.ends_with(1)
         assert machine.output.endswith("rank 1 on b failed: KeyError: 'no such column'\n")
@@ -179,7 +179,7 @@ def test_an_unknown_method_is_refused_before_anybody_joins(pc):
 def test_a_trainer_is_interrupted_and_the_same_run_resumes_it(pc, frameworks):
     a, b = pc("a", torch=True), pc("b", torch=True)
     write_project(a)
-    b.join(old := a.host("tune.py", "llama", "pause")).wait_for("step 6")
+    b.join(old := a.host("--require-all", "tune.py", "llama", "pause")).wait_for("step 6")
     a.wait_for("step 6")
     processes = [*a.descendants(), *b.descendants()]
     b.process.send_signal(signal.SIGINT)

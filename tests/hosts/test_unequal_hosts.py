@@ -136,7 +136,7 @@ def test_a_script_that_gathers_in_each_step_is_never_tried(pcs):
 
 def test_a_failure_after_the_trial_ends_the_run_and_names_the_flag(pcs):
     first, joiner = pcs
-    joiner.join(first.host("train.py", "late")).ends_with(1)
+    joiner.join(first.host("--require-all", "train.py", "late")).ends_with(1)
     first.ends_with(1, "with 48 and 16 samples. If the script needs equal ones, start it with")
     assert "starts again" not in first.output
 

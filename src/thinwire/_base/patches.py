@@ -179,6 +179,11 @@ register(
     Row("accelerate.DistributedDataParallelKwargs", "to_kwargs", "to skip DDP's first broadcast"),
     Row("transformers.Trainer", "get_batch_samples", "to give faster ranks more batches"),
     Row("accelerate.data_loader.BatchSamplerShard", "batch_sampler", "to assign batches by speed"),
+    Row(
+        "accelerate.data_loader.BatchSamplerShard",
+        "num_processes process_index",
+        "to divide an evaluation among the survivors of a lost joiner",
+    ),
     Row("accelerate.Accelerator", "clip_grad_norm_", "to clip each of a faster rank's steps"),
 )
 register(

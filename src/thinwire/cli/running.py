@@ -152,10 +152,18 @@ def run(
             min=1,
             max=400,
             metavar="SECONDS",
-            help="With --hosts, end the run when a machine has been silent for so long. At most "
+            help="With --hosts, give a machine up when it has been silent for so long. At most "
             "400, since TCP itself gives up not much later.",
         ),
     ] = 90.0,
+    require_all: Annotated[
+        bool,
+        typer.Option(
+            "--require-all",
+            help="With --hosts, end the run and rescue the weights when a joiner is lost. Without "
+            "it, auto, continuous, ashl and adsp go on.",
+        ),
+    ] = False,
     pair: PairOption = False,
     no_tls: Annotated[
         bool,
@@ -232,7 +240,7 @@ _SCRIPT_OPTIONS = ("what", "cluster", "workers", "link_model", "deadline", "seed
 _TASK_OPTIONS = ("what", "method", "task", "data", "processes", "seed", "set_", "config", "out",
                  "interface", "device", "resume", "predict")  # fmt: skip
 
-_HOSTS_ONLY = ("send", "no_send", "listen", "address", "silence", "pair", "no_tls")
+_HOSTS_ONLY = ("send", "no_send", "listen", "address", "silence", "require_all", "pair", "no_tls")
 _FOR_ALL_RANKS = ("quiet", "split")
 """Flags that --hosts passes on to the ranks of every host."""
 
@@ -263,6 +271,7 @@ def _run_on_hosts(context: typer.Context, words: list[str]) -> int:
         addresses=[parse_host(text) for text in given["address"]],
         interface=given["interface"] or None,
         silence=given["silence"],
+        require_all=given["require_all"],
         pair=given["pair"],
         tls=not given["no_tls"],
     )

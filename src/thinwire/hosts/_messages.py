@@ -163,6 +163,7 @@ class Start(_Message, kw_only=True, frozen=True):
         seed: The seed of what all ranks draw before the training.
         restart_reason: Why the ranks start again, with equal batches; "" at the first start.
         tls: Whether the ranks encrypt what they send to other hosts.
+        goes_on: Whether the training may go on without a lost joiner.
     """
 
     host: _Count
@@ -176,6 +177,7 @@ class Start(_Message, kw_only=True, frozen=True):
     seed: _Count
     restart_reason: str = ""
     tls: bool = True
+    goes_on: bool = False
 
 
 class Again(_Message, kw_only=True, frozen=True):

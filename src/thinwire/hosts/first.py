@@ -79,7 +79,8 @@ class Hosting:
         listen: where to listen; None for all addresses, at the first free default port.
         addresses: what the invitation names in place of this machine's addresses.
         interface: the only interface or address to use.
-        silence: the seconds of silence after which the run ends.
+        silence: the seconds of silence after which a host is lost.
+        require_all: whether a lost joiner always ends the run.
         pair: whether joiners may stay for this host's later runs.
         tls: whether the training's traffic is encrypted.
     """
@@ -96,6 +97,7 @@ class Hosting:
     addresses: Sequence[str] = ()
     interface: str | None = None
     silence: float = 90.0
+    require_all: bool = False
     pair: bool = False
     tls: bool = True
 
@@ -390,6 +392,8 @@ class _Joiners:
                 hash_seed=hash_seed,
                 seed=seed,
                 tls=self._request.tls and bool(channels),
+                # gloo and NCCL can't lose a member.
+                goes_on=self._request.tls and bool(channels) and not self._request.require_all,
             )
             for host, ready in enumerate(hosts)
         ]

@@ -55,7 +55,15 @@ from thinwire.loop.hooks._wrappers import (
 from thinwire.loop.pacing import Pacer, schedulers_of
 from thinwire.loop.public import begin_loops, choose_method, end_loops
 from thinwire.loop.record._cost import ForwardCost, charging_backward
-from thinwire.loop.record._journal import Journal, Training, VirtualSink, asked, method_name
+from thinwire.loop.record._journal import (
+    Journal,
+    Training,
+    VirtualSink,
+    asked,
+    method_name,
+    num_samples,
+)
+from thinwire.loop.record._left_out import LeftOut
 from thinwire.loop.record._start import start_journal
 from thinwire.loop.sharding import ShardedLoader
 from thinwire.loop.shared._writes import items_in, watch_writes
@@ -74,6 +82,7 @@ __all__ = [
     "Generators",
     "HookSettings",
     "Journal",
+    "LeftOut",
     "Loop",
     "LoopHook",
     "OnDemand",
@@ -115,6 +124,7 @@ __all__ = [
     "keep_frozen",
     "method_name",
     "nodes_behind",
+    "num_samples",
     "open_hook",
     "open_hooks",
     "optimized",
@@ -126,16 +136,16 @@ __all__ = [
     "readable_files",
     "refresh_scaled_steps",
     "release_frozen",
-    "running",
     "route_steps",
+    "running",
     "schedule_length",
-    "steps_of",
     "schedule_watchers",
     "schedulers_of",
     "sharded_loaders",
     "share",
     "single_numbers",
     "start_journal",
+    "steps_of",
     "tell_epoch",
     "tell_of_equal_steps",
     "tell_schedule",

@@ -19,9 +19,11 @@ import torch
 
 from thinwire._base.devices import spare_memory
 from thinwire._base.flat import pieces
+from thinwire.collectives._moves import rank_in_run
 from thinwire.compress.cost import dequantise_work, quantise_work
 from thinwire.compress.few_bits import BLOCK, to_e3m0
 from thinwire.methods.background import Codes, decode_piece, sum_of_codes
+from thinwire.wire._survivors import among_survivors
 from thinwire.wire.base import Comm
 from thinwire.wire.staging import HostCopy, copied_to, on_accelerator
 
@@ -69,11 +71,13 @@ class Offer(NamedTuple):
         values: its weights or, if θ is on a GPU, the codes of their difference from θ.
         step: the worker's steps up to then.
         share: the worker's weight in the sum.
+        shares: all workers' samples in a step.
     """
 
     values: HostCopy
     step: int
     share: float
+    shares: Sequence[int]
 
 
 class _Sum(NamedTuple):
@@ -105,6 +109,7 @@ class Fragment:
         self._sums: list[_Sum] = []
         self._correction: torch.Tensor | None = None
         self._errors: dict[str, torch.Tensor] = {}
+        self._num_summing = 0
 
     @property
     def has_news(self) -> bool:
@@ -113,7 +118,7 @@ class Fragment:
 
     # The worker.
 
-    def offer(self, params_P: torch.Tensor, step: int, share: float) -> None:
+    def offer(self, params_P: torch.Tensor, step: int, share: float, shares: Sequence[int]) -> None:
         """Replace the offer. The task can't read the weights, which a script may change for a
         while between two steps. An offer needs weights that hold all sums so far."""
         if self._is_travelling or step == self._offered:  # without waiting for the task's lock
@@ -126,7 +131,7 @@ class Fragment:
                 values = HostCopy(*to_e3m0(x - self._theta))
             else:
                 values = HostCopy(x if on_accelerator(x) else x.clone())
-            self._offer = Offer(values, step, share)
+            self._offer = Offer(values, step, share, shares)
             self._offered = step
 
     def merge(self, params_P: torch.Tensor, spans: Sequence[slice]) -> None:
@@ -157,12 +162,22 @@ class Fragment:
         """Sum the workers' offers. All tasks call. Blocks."""
         count = len(self._theta)
         own = spare = None
-        if offer is None:
-            sent = _zeros(count, self._theta.is_meta)
-        else:
+        if offer is not None:
             own, spare = self._codes_of(comm, offer)
-            sent = Codes(own.codes, own.scales * offer.share)
-        terms = sum_of_codes(comm, sent, count, self._errors)
+
+        def sum_among(living: Comm) -> list[Codes]:
+            if living.size != self._num_summing:  # the parts of the sum have other owners now
+                self._num_summing = living.size
+                self._errors = {}
+            if offer is None or own is None:
+                return sum_of_codes(living, _zeros(count, self._theta.is_meta), count, self._errors)
+            share = offer.share
+            if living.size < comm.size:  # the weights must still add up to 1
+                kept = (offer.shares[rank_in_run(living, rank)] for rank in range(living.size))
+                share *= sum(offer.shares) / sum(kept)
+            return sum_of_codes(living, Codes(own.codes, own.scales * share), count, self._errors)
+
+        terms = among_survivors(comm, sum_among)
         comm.spend(dequantise_work((len(terms) + (own is not None)) * count))
         with self._lock:
             self._sums.append(_Sum(terms, own))

@@ -17,7 +17,7 @@ import itertools
 import math
 from collections.abc import Iterator, Sequence
 from types import TracebackType
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 import torch
 
@@ -29,9 +29,13 @@ from thinwire.methods._edits import EditWatch
 from thinwire.methods._fragments import Fragment, has_room, parts_of
 from thinwire.methods.meetings import HasPlace
 from thinwire.methods.outer import outside
+from thinwire.wire._survivors import among_survivors, living_ranks, lost_ranks, post_to_all
 from thinwire.wire.base import ANY, Arrival, Comm, Task
 from thinwire.wire.packet import Packet
 from thinwire.worker import Worker
+
+if TYPE_CHECKING:
+    from thinwire.wire.sockets import SocketComm
 
 _KEY = "stream"
 """The name of the stream in `Worker.under_way`."""
@@ -82,6 +86,12 @@ def rounds_of(w: Worker) -> int:
     return stream._round if stream is not None and not stream._has_ended else 0
 
 
+def averaged_step(w: Worker, rank: int) -> float:
+    """The global step up to which another rank's updates are in the common model, roughly."""
+    stream = w.under_way.get(_KEY)
+    return w.steps if stream is None else stream._averaged_steps.get(rank, stream._first_step)
+
+
 @contextlib.contextmanager
 def giving_way(workers: Sequence[Worker]) -> Iterator[None]:
     """Within, the script is in a collective of its own, whose messages would queue behind the
@@ -120,6 +130,7 @@ class Stream:
         self._name = ""
         self._edits = EditWatch()
         self._places = dict.fromkeys(self._others, 0.0)
+        self._first_step = w.steps
         # Written by the worker.
         self._steps = 0
         self._work = 0.0
@@ -139,6 +150,8 @@ class Stream:
         self._is_idle = True
         self._taken = 0
         self._speed_of_all = float(w.size)
+        self._lost: set[int] = set()
+        self._averaged_steps: dict[int, float] = {}
 
     def __enter__(self) -> Stream:
         return self
@@ -235,7 +248,8 @@ class Stream:
             comm.post(rank, _packet(self._steps), tag)
         for rank in self._others:
             while self._places[rank] < self._steps + stride - lead:
-                (self._places[rank],) = _numbers_in(comm.wait(rank, tag))
+                arrival = comm.wait(rank, tag)
+                self._places[rank] = math.inf if arrival.departed else _numbers_in(arrival)[0]
 
     def flush(self) -> None:
         """Average the last updates, and give all workers the common model. Blocks."""
@@ -265,19 +279,20 @@ class Stream:
         with w.phase("encode"):
             for number in range(first, first + min(count, len(self._fragments))):
                 fragment = self._fragments[number % len(self._fragments)]
-                fragment.offer(w.params, self._steps, self._share)
+                fragment.offer(w.params, self._steps, self._share, w.plan.shares)
 
     def _ask(self) -> None:
         """Wake the other ranks' tasks, whose news then wake this rank's."""
         if self._asked <= self._round:
             self._asked = self._round + 1
             assert self._line is not None
-            self._post(self._line, _News(self._asked, is_request=True))
+            request = _News(self._asked, is_request=True)
+            self._post(self._line, request)
+            if len(living_ranks(self._line)) == 1:  # no other task is left
+                cast("SocketComm", self._line).post_to_self(_packet(*request), "news")
 
     def _post(self, comm: Comm, news: _News) -> None:
-        packet = _packet(*news)
-        for rank in self._others:
-            comm.post(rank, packet, "news")
+        post_to_all(comm, self._others, _packet(*news), "news")
 
     def _connect(self) -> Task:
         """Agree on the common model, and start the task. All workers call. Blocks."""
@@ -286,15 +301,8 @@ class Stream:
         if last is not None and last._task is not None:
             last._task.wait()  # it writes the same common model
         parts = parts_of(len(self._theta), self._num_fragments)
-        # A checkpoint or unfrozen layers may have caught the ranks at different fragments. Any
-        # common model will do, since a worker sends its whole difference from it.
-        compares = w.steps > 0 and not self._theta.is_meta
-        digests = [int(digest(self._theta[part]), 16) >> 1 if compares else 0 for part in parts]
-        own = torch.tensor([next(_serial), *digests], device="cpu")
-        numbers, *versions = torch.stack(w.all_gather(own)).T.tolist()
-        for index, part in enumerate(parts):
-            if len(set(versions[index])) > 1:
-                collectives.broadcast(w.comm, self._theta[part], 0, tag=("stream", index))
+        serial = next(_serial)
+        number = among_survivors(w.comm, lambda comm: self._agree(comm, parts, serial))
         # Also with a GPU, the task adds up its part of each sum in main memory.
         prepare_few_bits(self._theta, _COMPILED_FROM)
         if has_room(w.params, parts):
@@ -302,17 +310,34 @@ class Stream:
             w.state.theta = self._theta
         self._fragments = [Fragment(self._theta, part) for part in parts]
         self._ahead = len(parts)
-        self._name = f"stream {numbers[0]}"
+        self._name = f"stream {number}"
         # The communicator of a program that has ended keeps the program's tags.
         self._line = w.comm.start(lambda comm: comm, self._name).wait()
         self._task = w.comm.start(self._run, self._name)
         w.under_way[_KEY] = self
         return self._task
 
+    def _agree(self, comm: Comm, parts: Sequence[slice], serial: int) -> int:
+        """Give all workers rank 0's common model, and return its serial number. Blocks."""
+        # A checkpoint or unfrozen layers may have caught the ranks at different fragments. Any
+        # common model will do, since a worker sends its whole difference from it.
+        compares = self._w.steps > 0 and not self._theta.is_meta
+        digests = [int(digest(self._theta[part]), 16) >> 1 if compares else 0 for part in parts]
+        own = torch.tensor([serial, *digests], device="cpu")
+        with self._w.phase("merge"):
+            numbers, *versions = torch.stack(collectives.all_gather(comm, own)).T.tolist()
+        for index, part in enumerate(parts):
+            if len(set(versions[index])) > 1:
+                collectives.broadcast(comm, self._theta[part], 0, tag=("stream", index))
+        return numbers[0]
+
     # The task.
 
     def _run(self, comm: Comm) -> None:
-        while not all(news.has_ended for news in self._meet(comm)):
+        while True:
+            news = self._meet(comm)
+            if all(each.has_ended for each in news.values()):
+                return
             for fragment in self._fragments:
                 if self._held_until:
                     comm.until(lambda: comm.now() >= self._held_until)
@@ -320,12 +345,14 @@ class Stream:
                 self._taken += 1
                 fragment.sum(comm, offer)
             self._is_idle = True
+            lost = lost_ranks(comm)
+            self._averaged_steps |= {r: each.step for r, each in news.items() if r not in lost}
 
-    def _meet(self, comm: Comm) -> list[_News]:
+    def _meet(self, comm: Comm) -> dict[int, _News]:
         """Wait until a worker asks for the next round, and return all tasks' news. Blocks."""
         number = self._round + 1
         news: dict[int, _News] = {}
-        while len(news) < comm.size:
+        while len(news.keys() | self._lost) < comm.size:
             if comm.rank not in news and max(self._asked, self._heard) >= number:
                 # If another worker has asked, this one is inside a step, which doesn't count.
                 self._round_began = self._steps + (self._asked < number)
@@ -339,6 +366,9 @@ class Stream:
                 continue
             is_awaited = comm.rank in news or comm.simulated
             arrival = comm.wait(ANY, "news", None if is_awaited else math.inf)
+            if arrival.departed:
+                self._lost.add(arrival.src)
+                continue
             message = _News(*_numbers_in(arrival))
             self._heard = max(self._heard, message.round)
             if not message.is_request:
@@ -346,4 +376,4 @@ class Stream:
         self._slowest_step = min(each.step for each in news.values())
         if own_work := news[comm.rank].work:
             self._speed_of_all = sum(each.work for each in news.values()) / own_work
-        return list(news.values())
+        return news

@@ -111,6 +111,8 @@ def sum_of_codes(
     Returns:
         The terms of the sum, equal on all workers.
     """
+    if comm.size == 1:  # the others are lost
+        return [own]
     levels = levels_of(comm)
     if levels is None:
         return _sum_of_codes(comm, own, count, errors)

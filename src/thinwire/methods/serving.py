@@ -21,6 +21,7 @@ from thinwire._base.observing import tell
 from thinwire.errors import InputError, ThinwireError
 from thinwire.methods.base import Method, Traits
 from thinwire.methods.meetings import HasPlace, Meetings, numbers_of
+from thinwire.wire._survivors import living_ranks
 from thinwire.wire.base import ANY, Work
 from thinwire.worker import Server, Worker
 
@@ -268,9 +269,11 @@ class WeighsUpdates(Protocol):
 
     Attributes:
         update_weights: each rank's `Message.weight`; none while the batches are equal.
+        committed_steps: the global step of each rank's last commit, where ranks may be lost.
     """
 
     update_weights: tuple[float, ...]
+    committed_steps: dict[int, float]
 
 
 class _Client:
@@ -289,6 +292,8 @@ class _Client:
             numbers["samples"] = steps * w.plan.shares[w.rank]
         if self._script is not None:
             numbers |= numbers_of(self._script.place)
+        if w.comm.may_lose and isinstance(w.replica, HasPlace):
+            numbers["global step"] = w.replica.place.step
         w.send(w.size, message.tensors[0], "commit", *message.tensors[1:], **numbers)
         reply = w.receive(w.size, "reply")
         if not reply.tensors:
@@ -299,6 +304,14 @@ class _Client:
             w.progress(reply.numbers["samples"])
         self.over = not reply[1].numel()
         return None if self.over else Message(reply.tensors, reply.numbers)
+
+
+def _weight_of(rank: int, weights: Sequence[float], s: Server) -> float:
+    """See `Message.weight`. The mean is that of the ranks which aren't lost."""
+    living = living_ranks(s.comm)
+    if len(living) < len(weights):
+        return weights[rank] * len(living) / sum(weights[other] for other in living)
+    return weights[rank] if weights else 1.0
 
 
 def _drive(s: Server, rule: Rule, local_steps: bool) -> None:
@@ -332,13 +345,14 @@ def _drive(s: Server, rule: Rule, local_steps: bool) -> None:
             rank = came[0]
             waiting[rank] = None
             numbers = dict(came.numbers)
+            if weighing and "global step" in numbers:
+                weighing.committed_steps[rank] = numbers.pop("global step")
             meetings.committed(rank, numbers)
             # A script's ranks tell their places, and its plan is endless. A task's plan ends.
             rule.progress = max(meetings.progress, samples / s.plan.samples)
             used = int(numbers.pop("samples", s.plan.shares[rank]))
             tensors = tuple(x.to(s.params.device) for x in came.tensors)
-            weights = weighing.update_weights if weighing else ()
-            weight = weights[rank] if weights else 1.0
+            weight = _weight_of(rank, weighing.update_weights if weighing else (), s)
             replies = rule.commit(rank, Message(tensors, numbers, used, weight))
             samples += used
             s.evaluate(samples, final=samples >= s.plan.samples)

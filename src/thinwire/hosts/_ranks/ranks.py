@@ -28,6 +28,7 @@ from thinwire.hosts._ranks.tunnel import LOOPBACK
 from thinwire.run._unedited._disk import full_disk
 from thinwire.run._unedited.failure import (
     ERROR_FILE,
+    GO_ON_FILE,
     LOG_FILE,
     LOST_FILE,
     SAVING_FILE,
@@ -38,6 +39,7 @@ from thinwire.run._unedited.failure import (
     leave,
     read_failure,
     reserve,
+    tell_lost_host,
 )
 from thinwire.run._unedited.restart import (
     EQUAL_BATCHES,
@@ -225,6 +227,7 @@ class Ranks:
                     ERROR_FILE: str(self._error_file(index)),
                     STARTED_FILE: str(self._started),
                     LOST_FILE: str(self._lost),
+                    GO_ON_FILE: str(self._go_on) if start.goes_on else "",
                     STOP_FILE: str(self._stop),
                     SAVING_FILE: str(self._saving),
                     LOG_FILE: log.path(),
@@ -241,6 +244,7 @@ class Ranks:
         self._errors = Scratch()
         self._started = self._errors.path / "started"
         self._lost = self._errors.path / "lost"
+        self._go_on = self._errors.path / "go-on"
         self._trial = self._errors.path / "trial"
         self._stop = self._errors.path / "stop"
         self._saving = self._errors.path / "saving"
@@ -335,6 +339,18 @@ class Ranks:
     def first_runs(self) -> bool:
         """Whether this host's first rank has neither ended nor failed."""
         return self._trees[0].process.poll() is None and not self._error_file(0).exists()
+
+    @property
+    def can_go_on(self) -> bool:
+        """Whether the training could go on without a joiner. Only the first host knows."""
+        return self._go_on.exists() and self.first_runs
+
+    def go_on_without(self, host: int, reason: str) -> None:
+        """Have the ranks go on without those of a lost joiner."""
+        start = self._placement.start
+        first = sum(start.processes[:host])
+        ranks = range(first, first + start.processes[host])
+        tell_lost_host(self._go_on, start.names[host], ranks, reason)
 
     def tell_loss(self, reason: str) -> None:
         """Let the ranks know that another host is gone."""

@@ -1,4 +1,4 @@
-"""While the ranks train: signs of life between the launchers, and one end for all hosts."""
+"""While the ranks train: signs of life between the launchers, lost joiners, and the end."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ class Watch:
         ranks: this host's.
         channels: the first host's to all joiners, or a joiner's to the first host.
         is_first: whether this is the first host.
-        silence: the seconds of silence after which the run ends.
+        silence: the seconds of silence after which a host is lost.
         say: prints a line.
     """
 
@@ -99,7 +99,8 @@ class Watch:
         silence: float,
         say: Callable[[str], None],
     ):
-        self._ranks, self._channels, self._is_first = ranks, channels, is_first
+        self._ranks, self._channels, self._is_first = ranks, list(channels), is_first
+        self._hosts = {channel: host for host, channel in enumerate(channels, start=1)}
         self._silence, self._say = silence, say
         self._running = list(channels)
         self._own_failure: EndedError | None = None
@@ -131,7 +132,7 @@ class Watch:
             self._watch()
         except EndedError as error:
             is_own = error is self._own_failure
-            has_work = self._is_first and self._channels and self._ranks.have_trained
+            has_work = self._is_first and self._hosts and self._ranks.have_trained
             # Another rank of this host may notice a lost joiner before this launcher does.
             if not has_work or (is_own and not self._ranks.first_runs):
                 raise
@@ -150,13 +151,28 @@ class Watch:
             _, loss.exit_code = self._ranks.failure() or ("", 1)
             raise loss
 
+    def _go_on_without(self, channel: Channel, reason: str) -> None:
+        """Rank 0 says so on this host, since it knows which samples are left out."""
+        self._ranks.go_on_without(self._hosts[channel], reason)
+        log.said(reason)
+        self._running.remove(channel)
+        self._channels.remove(channel)
+        self._silent.pop(channel, None)
+        channel.end(f"the run has gone on without this machine, because {reason}")
+        self._tell_joiners(f"the run goes on without {channel.peer}, because {reason}")
+
     def _watch(self) -> None:
         signed, reported = 0.0, False
         for channel in self._channels:
             channel.heard = time.monotonic()
         while self._running or not self._ranks.done:
             for channel in list(self._running):  # one that is done may leave
-                self._listen(channel)
+                try:
+                    self._listen(channel)
+                except EndedError as loss:
+                    if not self._ranks.can_go_on:
+                        raise
+                    self._go_on_without(channel, str(loss))
             self._check_ranks()
             if self._restart is not None:
                 return
@@ -193,7 +209,7 @@ class Watch:
 
     @property
     def _may_restart(self) -> bool:
-        return len(self._running) == len(self._channels)  # a host that is done may have left
+        return len(self._running) == len(self._hosts)  # a host that is done may have left
 
     def _listen(self, channel: Channel) -> None:
         now = time.monotonic()  # before the poll, or this host's own sleep would count as silence
@@ -219,9 +235,14 @@ class Watch:
             )
         if silent > NOTICE and channel not in self._silent:
             self._silent[channel] = channel.heard
+            left = self._silence - NOTICE
             self._notify(
-                f"{channel.peer} has been silent for {NOTICE:g} s. The run goes on if it is back "
-                f"within {self._silence - NOTICE:g} s"
+                f"{channel.peer} has been silent for {NOTICE:g} s. The run goes on "
+                + (
+                    f"without it, unless it is back within {left:g} s"
+                    if self._ranks.can_go_on
+                    else f"if it is back within {left:g} s"
+                )
             )
         elif silent < NOTICE and channel in self._silent:
             self._notify(
@@ -232,9 +253,13 @@ class Watch:
     def _notify(self, text: str, concerned: Channel | None = None) -> None:
         self._say(text)
         log.said(text)
+        self._tell_joiners(text, concerned)
+
+    def _tell_joiners(self, text: str, concerned: Channel | None = None) -> None:
         for channel in self._running if self._is_first else ():
             if channel is not concerned and channel not in self._silent:
-                channel.send(Note(text=text))
+                with contextlib.suppress(EndedError):  # `_listen` finds that, and the reason
+                    channel.send(Note(text=text))
 
     def _send_all(self, message: Alive | Done) -> None:
         for channel in self._channels:

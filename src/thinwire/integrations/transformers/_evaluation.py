@@ -9,6 +9,7 @@ import torch
 
 from thinwire._base.patching import substitute
 from thinwire.integrations.transformers._internals import wrap
+from thinwire.integrations.transformers._survivors import evaluate_among_survivors
 
 AVERAGE_TOKENS = "transformers.TrainingArguments.average_tokens_across_devices"
 
@@ -21,10 +22,21 @@ def predict(trainer: Any, step: Callable[..., Any], *args: Any, **kwargs: Any) -
 
 
 def evaluate(trainer: Any, loop: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Run `evaluation_loop`, which gathers after every batch. Where it gathers nothing but losses,
-    they travel together after the last batch, and the Trainer gets them in the same order."""
-    settings, accelerator = trainer.args, trainer.accelerator
+    """Run `evaluation_loop`, also if a rank is lost."""
     loader: Any = args[0] if args else kwargs.get("dataloader")
+    is_prediction = "Prediction" in (*args[1:2], kwargs.get("description"))
+    return evaluate_among_survivors(
+        trainer,
+        loader,
+        is_prediction,
+        lambda: _evaluate(trainer, loader, lambda: loop(*args, **kwargs)),
+    )
+
+
+def _evaluate(trainer: Any, loader: Any, loop: Callable[[], Any]) -> Any:
+    """The loop gathers after every batch. Where it gathers nothing but losses, they travel together
+    after the last batch, and the Trainer gets them in the same order."""
+    settings, accelerator = trainer.args, trainer.accelerator
     if (
         settings.world_size == 1
         or not type(trainer).evaluation_loop.__module__.startswith("transformers.")
@@ -34,7 +46,7 @@ def evaluate(trainer: Any, loop: Callable[..., Any], *args: Any, **kwargs: Any) 
         or settings.eval_use_gather_object
         or not settings.eval_do_concat_batches
     ):
-        return loop(*args, **kwargs)
+        return loop()
     held: list[torch.Tensor] = []
     only_losses = True
 
@@ -60,4 +72,4 @@ def evaluate(trainer: Any, loop: Callable[..., Any], *args: Any, **kwargs: Any) 
         return torch.cat([by_rank.transpose(0, 1).flatten(0, 2), last])
 
     with wrap(trainer, "prediction_step", step), wrap(trainer, "gather_function", gather):
-        return loop(*args, **kwargs)
+        return loop()

@@ -13,6 +13,7 @@ from __future__ import annotations
 import statistics
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 
 from thinwire._base.advice import method_words, worded
 from thinwire._base.patching import Patch
@@ -30,6 +31,7 @@ from thinwire.methods.auto import chooses_pace
 from thinwire.methods.table import method_from_repr, settings_of
 from thinwire.planner.kinds import Kind, kind_of
 from thinwire.planner.rule import LONGEST_ROUND, MIN_STEPS, TOLERANCE, Advice, Situation, advise
+from thinwire.wire._survivors import among_survivors
 
 TIMED_STEPS = 7
 
@@ -254,7 +256,11 @@ class Chooser:
         if isinstance(self._asked, Continuous):  # its own traffic would disturb the probes
             link = Link(nbytes)
         elif self._link is None or self._link.nbytes != nbytes:  # layers may have been unfrozen
-            link = self._link = time_link(self._comm, nbytes, codes_on_cpu=vectors[0].is_cpu)
+            probe = partial(time_link, nbytes=nbytes, codes_on_cpu=vectors[0].is_cpu)
+            # The first timing reuses the probes that the run's first line has left with `comm`.
+            is_first = not self._first.steps
+            link = probe(self._comm) if is_first else among_survivors(self._comm, probe)
+            self._link = link
         else:
             link = self._link
         is_free = may_go_by_speed and self._asked.pace != "equal" and not any(hints + factors)

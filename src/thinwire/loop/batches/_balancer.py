@@ -21,6 +21,7 @@ from thinwire._base import log
 from thinwire.loop.batches._feed import Feed
 from thinwire.loop.batches._loss_kind import LossKind
 from thinwire.loop.batches._meetings import Meetings
+from thinwire.loop.batches._passes import Row
 from thinwire.loop.batches._report import BATCH_NORM_LEAST, Report, Reporter
 from thinwire.loop.batches._room import largest_batches
 from thinwire.loop.batches._sizes import (
@@ -32,6 +33,7 @@ from thinwire.loop.batches._sizes import (
     Timing,
     in_proportion,
 )
+from thinwire.loop.batches._takeover import GrownLoss
 from thinwire.loop.batches._trial import EQUAL_FLAG, Trial, sizes_words
 from thinwire.loop.core._steps import takes_local_steps
 from thinwire.loop.hooks._base import AbstractHook
@@ -83,6 +85,8 @@ class Balancer:
         meetings: those of the present stage.
         reporter: writes this rank's reports.
         loss: the kind of the script's loss.
+        grown_loss: shows that kind at a takeover, if it is still unknown then.
+        obstacle: what the ranks have found that rules out any other batches than DDP's.
         is_active: whether the ranks still meet.
     """
 
@@ -100,6 +104,8 @@ class Balancer:
         self.reporter = Reporter(feed)
         self.reporter.compares = mode is Mode.FIXED
         self.loss = LossKind()
+        self.grown_loss = GrownLoss()
+        self.obstacle = ""
         self.is_active = True
         self._feed = feed
         self._trial = trial
@@ -151,11 +157,22 @@ class Balancer:
         """The factor on the loss of the present batch. With equal weights the mean of the ranks'
         gradients is DDP's if the loss is a sum, and is unbiased if it is a mean."""
         row = self._feed.row
+        if row is not None and row.is_taken_over:
+            return self._survivors_weight(row)
         if row is None or not row.is_divided or self.loss.kind != "mean":
             return 1.0
         if self.hook.closed or takes_local_steps(self.hook.method):
             return 1.0  # Adam and clipping would cancel it, so the updates get the weight
         return row.factor(self.hook.comm.rank)
+
+    def _survivors_weight(self, row: Row) -> float:
+        """The methods take the survivors' mean, although their batches hold all ranks' samples."""
+        survivors = sum(size > 0 for size in row.sizes) / len(row.sizes)
+        if self.loss.kind == "sum" or (self.loss.kind is None and self.grown_loss.is_sum):
+            return survivors
+        if self.hook.closed or takes_local_steps(self.hook.method):
+            return 1.0
+        return survivors * row.factor(self.hook.comm.rank)
 
     @property
     def _sizes(self) -> Sizes:
@@ -210,6 +227,13 @@ class Balancer:
         return 0.0 if self.hook.comm.simulated else _LEAST_SAVING
 
     def _obstacle_in(self, reports: Sequence[Report]) -> str:
+        self.obstacle = self._proven_obstacle(reports)
+        if self.obstacle or self._fixed:
+            # Whoever fixes the shares may need them for a small GPU, and gets a warning instead.
+            return self.obstacle
+        return next((report.caution for report in reports if report.caution), "")
+
+    def _proven_obstacle(self, reports: Sequence[Report]) -> str:
         first = reports[0]
         for report in reports:
             if report.obstacle:
@@ -229,8 +253,7 @@ class Balancer:
         if self._sizes and self._rates_were_equal and not are_equal:
             return "the script sets the learning rate by its rank's own samples"
         self._rates_were_equal = are_equal
-        # Whoever fixes the shares may need them for a small GPU, and gets a warning instead.
-        return "" if self._fixed else next((x.caution for x in reports if x.caution), "")
+        return ""
 
     def _end_with(
         self, obstacle: str, reports: Sequence[Report], timings: Sequence[Timing]

@@ -9,6 +9,7 @@ import contextlib
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from fractions import Fraction
+from itertools import islice
 from typing import Any, NamedTuple
 
 import torch
@@ -25,6 +26,7 @@ from thinwire._base.torch_internals import (
 from thinwire.loop.batches._orders import plain_indices, samplers_in
 from thinwire.loop.batches._passes import Pass, Row
 from thinwire.loop.batches._sizes import in_proportion
+from thinwire.loop.batches._takeover import taken_over
 
 _SKIPS = "the script skips a batch of another size, or gives it the usual one"
 
@@ -76,6 +78,7 @@ class Feed:
         ahead: the most rows that were lately drawn before their step had ended.
         shapes_vary: whether the inputs' sizes have depended on more than their number of samples.
         largest: the largest batch that this rank has trained on.
+        lost: returns the lost ranks whose samples the others take over.
     """
 
     def __init__(
@@ -93,6 +96,7 @@ class Feed:
         self.ahead = 0
         self.shapes_vary = False
         self.largest = 0
+        self.lost: Callable[[], Sequence[int]] = tuple
         self._rank = rank
         self._size = size
         self._fixed = fixed
@@ -138,6 +142,12 @@ class Feed:
         """Whether another loader, or another pass, has been read since the last training batch."""
         return any(other is not self.current for other in self._active)
 
+    @property
+    def rows_ahead(self) -> list[Row]:
+        """The rows after the present one that are cut already."""
+        current = self.current
+        return [] if current is None else current.rows[current.current + 1 :]
+
     def set_shares(self, position: int, parts: Sequence[float], least: int) -> int:
         """Cut the training's rows in these proportions from a position on, and no other loader's.
 
@@ -165,10 +175,13 @@ class Feed:
         one_pass.batch = one_pass.batch or len(own)
         is_full = len(own) == one_pass.batch
         row = Row(one_pass.offset + index, (len(own),) * self._size, False, is_full)
-        if (shares := self._shares_at(one_pass, row.position)) is not None:
-            own, row = self._cut(one_pass, row, own, shares)
+        shares = self._shares_at(one_pass, row.position)
+        is_trained = self.current is not None and self.current.batches is one_pass.batches
+        lost = self.lost() if is_trained and not one_pass.evaluates else ()
+        if shares is not None or lost:
+            own, row = self._cut(one_pass, row, own, shares, lost)
         one_pass.rows.append(row)
-        if row.is_divided and one_pass.guessed:
+        if row.is_divided and one_pass.guessed and not lost:
             self._on_fixed(row)
         return own
 
@@ -208,7 +221,9 @@ class Feed:
             return Shares(position, _reference(one_pass.batches), self._fixed, least)
         return None
 
-    def _cut(self, one_pass: Pass, row: Row, own: Any, shares: Shares) -> tuple[Any, Row]:
+    def _cut(
+        self, one_pass: Pass, row: Row, own: Any, shares: Shares | None, lost: Sequence[int]
+    ) -> tuple[Any, Row]:
         rows = one_pass.all_rows()
         index = len(one_pass.rows)
         if not rows:
@@ -216,17 +231,17 @@ class Feed:
         if index >= len(rows) or rows[index][self._rank] != plain_indices(own):
             one_pass.give_up("a copy of the loader's sampler gives other batches than the sampler")
             return own, row
+        batches: Sequence[list[Any]] = rows[index]
         # DDP weighs batches of different sizes alike, which no other cut would repeat.
-        if len(set(map(len, rows[index]))) > 1:
+        if shares is not None and len(set(map(len, batches))) == 1:
+            samples = iter([sample for batch in batches for sample in batch])
+            sizes = in_proportion(len(own), shares.parts, shares.least)
+            batches = [list(islice(samples, size)) for size in sizes]
+        if lost:
+            batches = taken_over(batches, lost)
+        if list(batches) == list(rows[index]):
             return own, row
-        sizes = in_proportion(len(own), shares.parts, shares.least)
-        if sizes == row.sizes:
-            return own, row
-        samples = [sample for batch in rows[index] for sample in batch]
-        start = sum(sizes[: self._rank])
-        return samples[start : start + sizes[self._rank]], row._replace(
-            sizes=sizes, is_divided=True
-        )
+        return batches[self._rank], row._replace(sizes=tuple(map(len, batches)), is_divided=True)
 
     # Delivering.
 

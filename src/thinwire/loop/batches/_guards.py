@@ -14,6 +14,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils.data import BatchSampler, DistributedSampler
 
+from thinwire._backend.estimates import repeating_for_lost
 from thinwire._base.patching import patch
 from thinwire._base.torch_internals import may_be_compiled
 from thinwire.loop.batches._feed import tensors_in
@@ -37,7 +38,8 @@ def single_numbers() -> Iterator[None]:
     """Within, a collective carries single numbers that thinwire has put into one tensor."""
     _own_collectives.append(None)
     try:
-        yield
+        with repeating_for_lost():
+            yield
     finally:
         _own_collectives.pop()
 
@@ -95,7 +97,8 @@ def unequal_shapes(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], le
         return ""
     own = torch.tensor([tensor.numel()], device=tensor.device)
     gathered = [torch.empty_like(own) for _ in range(dist.get_world_size(group))]
-    dist.all_gather(gathered, own, group=group)
+    with repeating_for_lost():
+        dist.all_gather(gathered, own, group=group)
     sizes = torch.cat(gathered).tolist()
     # NCCL gathers tensors of different sizes, if the script has made room for each.
     room = next((x for x in values if isinstance(x, list)), None) if name == "all_gather" else None

@@ -39,6 +39,11 @@ class Row(NamedTuple):
     is_divided: bool
     is_full: bool
 
+    @property
+    def is_taken_over(self) -> bool:
+        """Whether the survivors have a lost rank's samples."""
+        return 0 in self.sizes
+
     def factor(self, rank: int) -> float:
         """A rank's samples over those that it has under DDP."""
         return self.sizes[rank] * len(self.sizes) / sum(self.sizes)

@@ -21,6 +21,7 @@ class Trial:
         has_begun: whether they ever were.
         sizes: the ranks' last unequal sizes; none before the trial.
         smallest: the smallest batch that any rank has been given; 0 before the trial.
+        grown_to: this rank's batch since it takes over a lost rank's samples; 0 before.
     """
 
     def __init__(self) -> None:
@@ -28,6 +29,7 @@ class Trial:
         self.has_begun = False
         self.sizes: Sizes = ()
         self.smallest = 0
+        self.grown_to = 0
 
     def use(self, sizes: Sizes) -> None:
         """The ranks are about to get these sizes. The first ones begin the trial."""
@@ -57,6 +59,12 @@ class Trial:
 
     def advice(self) -> str:
         """What to add to an error that unequal batches may have caused."""
+        if self.grown_to:
+            return (
+                f"this rank's batch has grown to {self.grown_to} samples, to take over a lost "
+                f"rank's. If the script or the memory doesn't allow that, start it with "
+                f"{EQUAL_FLAG}, which leaves them out"
+            )
         return (
             f"the ranks' batches were unequal, with {sizes_words(self.sizes)} samples. If the "
             f"script needs equal ones, start it with {EQUAL_FLAG}"

@@ -7,6 +7,7 @@ has DDP's samples. This file connects the parts with the script's calls:
     _report.py, _meetings.py          tell the other ranks what this one has seen
     _balancer.py                      decides, by _sizes.py, _room.py and _loss_kind.py
     _guards.py, _trial.py             notice what assumes equal batches, and act on it
+    _takeover.py                      gives a lost rank's samples to the others
 """
 
 from __future__ import annotations
@@ -46,6 +47,8 @@ from thinwire.loop.hooks._buckets import has_other_hook
 from thinwire.loop.hooks._fallback import spans_run
 from thinwire.loop.launch import current_launch
 from thinwire.loop.public import rank, size
+from thinwire.wire._lost import losses_are_allowed
+from thinwire.wire._survivors import lost_ranks
 
 _OUTPUT = "an output of the model that thinwire trains"
 """Marks a node of autograd's graph."""
@@ -73,6 +76,7 @@ class UnequalBatches:
         self._fixed = parts if isinstance(parts, tuple) else None
         self._is_on = True
         self._feed = Feed(rank(), size(), self._fixed, self._on_fixed, self.trial.fail)
+        self._feed.lost = self._lost
         self._balancer: Balancer | None = None
         self._has_successor = False  # whether a model was wrapped after the balancer's had begun
         self._tried_kind: type | None = None
@@ -203,13 +207,36 @@ class UnequalBatches:
 
     def _on_end(self) -> None:
         """With equal batches for good, the script's steps needn't pay for any watching."""
-        if not self.trial.has_begun and self._parts is None:
+        if not (self.trial.has_begun or losses_are_allowed()) and self._parts is None:
             self._is_on = False
             self.undo.close()
 
     def _on_fixed(self, row: Row) -> None:
         if row.is_full:
             self.trial.use(row.sizes)
+
+    # A lost rank.
+
+    @property
+    def row(self) -> Row | None:
+        """See `Feed.row`."""
+        return self._feed.row
+
+    def samples_ahead(self, ranks: Sequence[int]) -> int:
+        """The samples of these ranks in the rows that the loader has drawn beyond that one."""
+        return sum(row.sizes[rank] for row in self._feed.rows_ahead for rank in ranks)
+
+    def why_no_takeover(self) -> str:
+        """What keeps the ranks from taking over another's samples; "" if nothing."""
+        balancer = self._balancer
+        if balancer is None or balancer.hook.closed:
+            return _SEVERAL_MODELS
+        return balancer.obstacle or balancer.reporter.obstacle or self._feed.obstacle
+
+    def _lost(self) -> Sequence[int]:
+        if self._balancer is None or not (lost := lost_ranks(self._balancer.hook.comm)):
+            return ()
+        return () if self.why_no_takeover() else lost
 
     # The weight of a gradient.
 
@@ -238,6 +265,8 @@ class UnequalBatches:
     def _on_loss(self, loss: torch.Tensor) -> None:
         if self._balancer is not None and self._balancer.is_active and self._is_own_loss:
             self._balancer.reporter.on_loss(loss)
+        if self._balancer is not None and (row := self._feed.row) and losses_are_allowed():
+            self._balancer.grown_loss.add(row, self._balancer.hook.comm.rank, loss)
 
     # What assumes equal batches.
 
@@ -245,6 +274,10 @@ class UnequalBatches:
         current = self._feed.current
         assert current is not None
         own = row.sizes[rank()]
+        if row.is_taken_over:
+            self.trial.grown_to = max(self.trial.grown_to, own)
+            if self._feed.obstacle:  # no meeting would act on it any more
+                self.trial.fail(self._feed.obstacle)
         if row.is_full and own > current.batch and not self._checked_shapes:
             self._checked_shapes = True
             self._reshaping = watch_reshaping(ddp.module, current.batch, own, self.trial.fail)

@@ -319,7 +319,7 @@ class ServedBody:
     Attributes:
         comm: the server's endpoint, which is charged with the steps.
         journal: the loop's journal, if it has one.
-        update_weights: see `WeighsUpdates`.
+        update_weights, committed_steps: see `WeighsUpdates`.
     """
 
     comm: Comm
@@ -329,6 +329,7 @@ class ServedBody:
     def __init__(self, flat: Flat, plan: Plan, optimizer: torch.optim.Optimizer, method: Method):
         self.plan = plan
         self.done = 0
+        self.committed_steps: dict[int, float] = {}
         params_P = flat.params_P.data
         only_adds = isinstance(method, Served) and method.local_steps
         only_adds = only_adds and getattr(method, "local", "") != "accumulate"

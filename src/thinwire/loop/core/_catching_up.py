@@ -37,6 +37,7 @@ from thinwire.loop.core._states import State
 from thinwire.loop.core._unequal_lengths import ANSWER, WireJoin
 from thinwire.methods._stream import giving_way
 from thinwire.runtime.control import packed, unpacked
+from thinwire.wire._survivors import post_to_all
 
 _SPARE_STEPS, _PATIENCE = 16, 15.0
 """Beyond the steps that a rank's forward passes show as skipped, it takes so many empty steps, or
@@ -67,6 +68,7 @@ class _Member:
         self.loop, self.join = loop, join
         self.begun = self.collectives = 0
         self.caught_up = False
+        self.num_ended = 0
         self.others = [rank for rank in range(loop.comm.size) if rank != loop.comm.rank]
         self._passes, self._passes_per_step, self._steps = 0, math.inf, 0
 
@@ -168,14 +170,15 @@ def catch_up() -> None:
     packet, arrivals = packed(_Notice(first.collectives, True, steps)), {comm.rank: steps}
     for rank in others:
         first.join.notify(rank, packet)
-        comm.post(rank, packet, ANSWER)
+    post_to_all(comm, others, packet, ANSWER)
     limits, until = [m.loop.steps + m.skipped + _SPARE_STEPS for m in _members], math.inf
     for rank in others:
         while rank not in arrivals:
             with first.loop.comm.phase("wait"):
                 answer = comm.wait(rank, ANSWER).packet
-            if answer is None or not answer.buffers:  # its loop has ended
+            if answer is None or not answer.buffers:  # it is lost, or its loop has ended
                 first.others.remove(rank)
+                first.num_ended += answer is not None
                 break
             notice = _Notice(*unpacked(answer))
             if notice.collective != first.collectives:
@@ -186,10 +189,10 @@ def catch_up() -> None:
                 until = min(until, time.monotonic() + _PATIENCE)
             if notice.arrived or time.monotonic() < until:
                 _take_empty_steps(notice)
-    for index, member in enumerate(_members if len(arrivals) == comm.size else ()):
-        counts = [arrivals[rank][index] for rank in range(comm.size)]
-        if member.loop.method.traits.lockstep and len(set(counts)) > 1:
-            _adopt_replica(member.loop, counts.index(max(counts)))
+    for index, member in enumerate(() if first.num_ended else _members):
+        counts = {rank: arrivals[rank][index] for rank in sorted(arrivals)}
+        if member.loop.method.traits.lockstep and len(set(counts.values())) > 1:
+            _adopt_replica(member.loop, max(counts, key=counts.__getitem__))
 
 
 def _answer_waiting() -> None:
@@ -204,7 +207,7 @@ def _answer_waiting() -> None:
         behind = any(own > other for own, other in zip(steps, theirs.steps, strict=False))
         if behind and theirs.collective > first.collectives:
             notice = _Notice(theirs.collective, False, steps, begun.index(max(begun)))
-            first.join.task_comm().post(rank, packed(notice), ANSWER)
+            post_to_all(first.join.task_comm(), [rank], packed(notice), ANSWER)
 
 
 def _take_empty_steps(notice: _Notice) -> None:

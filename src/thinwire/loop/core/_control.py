@@ -12,12 +12,14 @@ from typing import Any
 
 import torch
 
-from thinwire import collectives
 from thinwire._base.installing import refuse_old_torch
+from thinwire.collectives._surviving import broadcast_to_survivors
 from thinwire.errors import InputError
 from thinwire.loop.core._settings import same_setting, settings_of
 from thinwire.methods import Method
+from thinwire.methods._going_on import goes_on
 from thinwire.runtime.control import packed, share, start_share, unpacked
+from thinwire.wire._survivors import post_to_all
 from thinwire.wire.base import Comm
 from thinwire.wire.packet import Packet
 from thinwire.wire.sockets import SocketComm, connect
@@ -46,7 +48,8 @@ def connect_ranks(
     """
     refuse_old_torch("training with one of thinwire's methods")
     if (virtual := session()) is None:
-        return connect(num_servers=method.servers, expected=expected, **options)
+        may_lose = goes_on(type(method))
+        return connect(num_servers=method.servers, expected=expected, may_lose=may_lose, **options)
     about = {"method": repr(method), "num_params": num_params}
     return virtual.meet(method.servers(virtual.size), expected, about)
 
@@ -76,7 +79,8 @@ def _settings_by_name(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
 class AbstractGather(ABC):
     """A repeated all-gather of small values among the ranks that are still training.
 
-    A rank whose loop has ended says so once; from then on nobody waits for it.
+    A rank whose loop has ended says so once; from then on nobody waits for it, nor for one that is
+    lost.
     """
 
     @abstractmethod
@@ -129,15 +133,14 @@ class WireGather(AbstractGather):
     def post(self, value: Any) -> None:
         """See `AbstractGather`."""
         self._value = value
-        packet = packed([value])
-        for rank in self._others:
-            self._comm.post(rank, packet, self._name)
+        post_to_all(self._comm, self._others, packed([value]), self._name)
 
     def wait(self) -> list[Any]:
         """See `AbstractGather`."""
         values = {self._comm.rank: self._value}
         for rank in list(self._others):
-            message = unpacked(self._comm.wait(rank, self._name).packet)
+            packet = self._comm.wait(rank, self._name).packet
+            message = [] if packet is None else unpacked(packet)
             if message:
                 values[rank] = message[0]
             else:
@@ -146,8 +149,7 @@ class WireGather(AbstractGather):
 
     def leave(self) -> None:
         """See `AbstractGather`."""
-        for rank in self._others:
-            self._comm.post(rank, packed([]), self._name)
+        post_to_all(self._comm, self._others, packed([]), self._name)
 
 
 class ServerGather(AbstractGather):
@@ -203,7 +205,7 @@ class Control:
     def broadcast(self, tensor: torch.Tensor, index: int, root: int = 0) -> None:
         """Give all ranks one rank's tensor, in place. Blocks."""
         if self._server is None:
-            collectives.broadcast(self.comm, tensor, root, tag=("loop", index))
+            broadcast_to_survivors(self.comm, tensor, root, ("loop", index))
             return
         own = self.comm.rank == root
         frames = Packet((tensor.detach().reshape(-1),)).frames() if own else ()

@@ -17,6 +17,7 @@ import msgspec
 from thinwire.errors import DeadlineError
 from thinwire.loop.core._settings import Settings
 from thinwire.runtime.control import packed, unpacked
+from thinwire.wire._survivors import post_to_all
 from thinwire.wire.base import ANY, Comm
 from thinwire.wire.packet import Packet
 from thinwire.wire.sockets import SocketComm
@@ -107,6 +108,8 @@ class WireJoin(AbstractJoin):
                 self.notices[src] = unpacked(packet)
                 self.on_notice()
                 continue
+            if src in self._ended_ranks:  # it is lost after its loop has ended
+                continue
             # In this order, and the other way round in `begin`: no step goes unreported.
             self._ended_ranks.append(src)
             if self._step:
@@ -125,9 +128,7 @@ class WireJoin(AbstractJoin):
 
     def _post(self, ranks: list[int], progress: _Progress) -> None:
         assert self._inner is not None
-        packet = packed(progress)
-        for rank in ranks:
-            self._inner.post(rank, packet, "word")
+        post_to_all(self._inner, ranks, packed(progress), "word")
 
     def begin(self, step: int) -> None:
         """See `AbstractJoin`."""
@@ -145,8 +146,8 @@ class WireJoin(AbstractJoin):
         own = self._known[comm.rank] = _Progress(True, step, begun, self._settings())
         self._post(others, own)
         for rank in others:
-            for tag in ("ended", ANSWER):
-                comm.post(rank, Packet((), kind="control"), tag)
+            comm.post(rank, Packet((), kind="control"), "ended")
+        post_to_all(comm, others, Packet((), kind="control"), ANSWER)
 
     def wait_for_step(self, step: int) -> tuple[bool, Settings, int]:
         """See `AbstractJoin`."""
@@ -156,6 +157,10 @@ class WireJoin(AbstractJoin):
                 break
             with self._comm.phase("wait"):
                 arrival = comm.wait(ANY, "word")
+            if arrival.packet is None:  # a lost rank ends where it has last been
+                last = known.get(arrival.src, _Progress(True, -1, -1, []))
+                known[arrival.src] = msgspec.structs.replace(last, ended=True)
+                continue
             progress = msgspec.convert(unpacked(arrival.packet), type=_Progress)
             if not progress.ended:
                 self._settings_at[progress.step] = progress.settings

@@ -115,7 +115,7 @@ class Epochs:
             self.length = self._given
             self.num_samples = sum(map(len, first_batches)) + self.dealer.num_taken - taken
         except GeneratorExit:
-            self._give_up()
+            self._give_up(may_have_failed=True)
             raise
         finally:
             training.busy = False
@@ -201,9 +201,13 @@ class Epochs:
 
     def _repeat(self, number: int) -> Iterator[Any]:
         row = number % (self.dealer.num_rows // self._passes) * self._passes
+        yield from self._extra_step(self.dealer.take_own(range(row, row + self._passes)))
+
+    def _extra_step(self, batches: Iterable[Any]) -> Iterator[Any]:
+        """Yield the batches of a step that doesn't count as a global one."""
         for loop in self._training.loops:
             loop.global_step.count_to(loop.steps)
-        yield from self._step(self.dealer.take_own(range(row, row + self._passes)))
+        yield from self._step(batches)
         self._set_steps(self._loop.steps)
 
     def _arrive(self, obstacle: str, data: dict[str, str]) -> None:
@@ -280,6 +284,10 @@ class Epochs:
     def _take_steps(self, row: int, count: int) -> Iterator[Any]:
         steps, dealer, first = self._training.on_demand, self.dealer, self._loop.steps
         has_first = self._given > row  # the script has skipped the step before it
+        if row == self._passes and not has_first:
+            for column in steps.take_over():
+                dealer.cancel()
+                yield from self._extra_step(dealer.take(0, row, column))
         dealer.cancel()
         load = partial(dealer.request, row, self._passes)
         steps.begin(count, load, dealer.read_ahead(self._passes))
@@ -304,13 +312,13 @@ class Epochs:
             loop.global_step.jump_to(steps)
             loop.global_step.count_each()
 
-    def _give_up(self) -> None:
+    def _give_up(self, may_have_failed: bool = False) -> None:
         """Some rank has left the pass."""
         training = self._training
         training.refused = True
         if not self._loop.closed:
             training.on_demand.leave()
-            training.peers.leave()
+            training.peers.leave(may_have_failed)
             training.left_early = True
 
 

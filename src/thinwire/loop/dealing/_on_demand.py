@@ -6,12 +6,16 @@ after row. Each rank begins with its own step of the first row, and rank 0 hands
 A task answers the requests, so rank 0's own step delays none. A rank sends none while its model
 travels, since it then waits for the server. Other ranks' models may still fill rank 0's link, so a
 rank asks as many steps ahead as the slowest of its last answers has taken.
+
+The steps of a lost rank go to the others, and rank 0 takes its step of each first row. Those that
+it held, or hadn't sent yet, are left out.
 """
 
 from __future__ import annotations
 
 import math
 import statistics
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -19,9 +23,19 @@ from typing import NamedTuple
 
 from thinwire.loop.core._loop import Loop
 from thinwire.runtime.control import packed, unpacked
+from thinwire.wire._survivors import lost_ranks
 from thinwire.wire.base import ANY, Comm
 
 _TASK = "steps on demand"
+
+_NEVER = sys.maxsize
+"""The stretch up to which a lost rank is refused."""
+
+_KEPT = 4096
+"""Steps of each rank that the desk remembers. No method lets updates wait for nearly so many."""
+
+desks: dict[Loop, Desk] = {}
+"""On rank 0, by the first loop of each training whose steps may be handed out."""
 
 
 class Request(NamedTuple):
@@ -33,6 +47,7 @@ class Request(NamedTuple):
         done: the steps that the rank has completed in it.
         step_time: the seconds of one; 0 if unknown.
         even: whether the script has turned out to need equally many steps on all ranks.
+        first_step: the global steps before the stretch.
     """
 
     stretch: int
@@ -40,6 +55,7 @@ class Request(NamedTuple):
     done: int
     step_time: float
     even: bool
+    first_step: int = 0
 
 
 class _Stretch:
@@ -49,10 +65,18 @@ class _Stretch:
 
 
 class Desk:
-    """Hands out each step once. A rank that it has refused gets no further step of that stretch."""
+    """Hands out each step once. A rank that it has refused gets no further step of that stretch.
+
+    Attributes:
+        num_left_out: the steps that no rank has got, because one is lost.
+        is_even: whether the ranks get equally many steps, so that none takes over another's.
+    """
 
     def __init__(self, size: int):
+        self.num_left_out = 0
+        self.is_even = False
         self._refused_in = [0] * size
+        self._given_steps: list[deque[int]] = [deque(maxlen=_KEPT) for _ in range(size)]
         self._stretches: dict[int, _Stretch] = {}
         self._lock = threading.Lock()
 
@@ -63,21 +87,40 @@ class Desk:
                 return None
             stretch = self._stretches.setdefault(request.stretch, _Stretch(len(self._refused_in)))
             stretch.last[rank] = request
+            self.is_even |= request.even
             if self._should_take(rank, stretch):
                 stretch.given[rank] += 1
-                return sum(stretch.given) - 1
-            self._refused_in[rank] = request.stretch
-            self._stretches.pop(min(self._refused_in), None)
+                number = sum(stretch.given) - 1
+                self.note_given(rank, request.first_step + number // len(stretch.given) + 1)
+                return number
+            self._refuse(rank, request.stretch)
             return None
+
+    def note_given(self, rank: int, step: int) -> None:
+        """A rank has got one of the steps that make up this global step."""
+        self._given_steps[rank].append(step)
+
+    def num_given_after(self, rank: int, step: float) -> int:
+        """How many steps a rank has got beyond a global step."""
+        return sum(given > step for given in list(self._given_steps[rank]))
+
+    def _refuse(self, rank: int, until: int) -> None:
+        self._refused_in[rank] = until
+        for number in [number for number in self._stretches if number <= min(self._refused_in)]:
+            stretch = self._stretches.pop(number)
+            num_rows = max(request.num_rows for request in stretch.last.values())
+            self.num_left_out += num_rows * len(stretch.given) - sum(stretch.given)
 
     def _should_take(self, rank: int, stretch: _Stretch) -> bool:
         """Not if the others would end all that is left before this rank has ended that step."""
         own, given = stretch.last[rank], stretch.given
         left = own.num_rows * len(given) - sum(given)
         others = [r for r, last in enumerate(self._refused_in) if r != rank and last < own.stretch]
-        if left <= 0 or not others:
+        is_even = any(request.even for request in stretch.last.values())
+        # The last rank takes all that is left, but not a lost rank's share of equal steps.
+        if left <= 0 or not (others or (is_even and _NEVER in self._refused_in)):
             return left > 0
-        if any(request.even for request in stretch.last.values()):
+        if is_even:
             return given[rank] < own.num_rows
         timed = {r: x for r, x in stretch.last.items() if r in others and x.step_time}
         if not timed:
@@ -88,13 +131,16 @@ class Desk:
 
     def serve(self, comm: Comm) -> None:
         """Answer the other ranks until each has ended. Blocks."""
-        num_asking = comm.size - 1
-        while num_asking:
+        asking = set(range(1, comm.size))
+        while asking:
             rank, _, packet, _ = comm.wait(ANY, "ask", None if comm.simulated else math.inf)
-            if request := unpacked(packet):
+            if packet is not None and (request := unpacked(packet)):
                 comm.post(rank, packed(self.answer(rank, Request(*request))), "step")
-            else:
-                num_asking -= 1
+                continue
+            asking.discard(rank)
+            if packet is None:
+                with self._lock:
+                    self._refuse(rank, _NEVER)
 
 
 class OnDemand:
@@ -115,8 +161,11 @@ class OnDemand:
             loops[0].before_finish.append(self._end)
         else:
             comm.start(self._desk.serve, _TASK)
+            desks[loops[0]] = self._desk
+            loops[0].stops.append(lambda: desks.pop(loops[0], None))
         self._load: Callable[[int], None] = lambda _: None
         self._stretch = self._num_rows = self._row = self._done = self._read_ahead = 0
+        self._first_step = 0
         self._is_refused = False
         self._held: deque[int] = deque()
         self._asked: deque[tuple[int, float]] = deque()  # the stretch and time of each open request
@@ -140,10 +189,21 @@ class OnDemand:
         self._num_rows, self._load, self._read_ahead = num_rows, load, read_ahead
         self._row = self._done = 0
         self._is_refused = num_rows == 1
-        self._held = deque([self._comm.rank])
-        load(self._comm.rank)
+        self._first_step = self._loops[0].steps
+        self._held = deque([self._comm.rank, *self.take_over()])
+        for step in self._held:
+            load(step)
+        for rank in range(self._comm.size):
+            self._desk.note_given(rank, self._first_step + 1)
         for loop in self._loops:
             loop.global_step.begin_stretch(0, loop.length.told)
+
+    def take_over(self) -> list[int]:
+        """The lost ranks whose step of a row this rank takes, where each begins with its own."""
+        lost = [] if self._comm.rank else sorted(lost_ranks(self._comm))
+        if self.even:
+            self._desk.num_left_out += len(lost)
+        return [] if self.even else lost
 
     def columns(self) -> Iterator[int]:
         """This rank's steps in the present row. Take each before the next. May block."""
@@ -179,7 +239,14 @@ class OnDemand:
         # Growing slowly keeps the ranks' steps mixed, and shrinking lets the ranks end together.
         most = max(1, min(self._done + 1, (self._num_rows - self._row) // 4))
         known = min(max(1, self._read_ahead), most)
-        request = Request(self._stretch, self._num_rows, self._done, self._step_time(), self.even)
+        request = Request(
+            self._stretch,
+            self._num_rows,
+            self._done,
+            self._step_time(),
+            self.even,
+            self._first_step,
+        )
         while not self._is_refused:
             if self.num_held + len(self._asked) < min(known + in_flight, most):
                 self._ask(request)

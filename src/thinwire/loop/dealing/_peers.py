@@ -6,24 +6,34 @@ announces these too, and a wait ends when it learns of one.
 
 from __future__ import annotations
 
+import contextlib
+import copy
+import threading
 from collections import deque
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from thinwire._base.patches import COLLECTIVES
 from thinwire._base.patching import patch_everywhere
+from thinwire.errors import ThinwireError
 from thinwire.loop.core._catching_up import before_waiting, spans_all_ranks
 from thinwire.loop.core._loop import Loop
 from thinwire.methods.serving import step_away
 from thinwire.runtime.control import packed, unpacked
+from thinwire.wire._survivors import lost_ranks, post_to_all
+from thinwire.wire.packet import Packet
 
 _TAG = "place in the script"
+
+_FAILING = 5.0
+"""Seconds after which a rank that has left its loop is taken not to have failed."""
 
 
 class _Notice(NamedTuple):
     steps: int = 0
     collectives: int = 0
     has_left: bool = False
+    is_lost: bool = False
 
 
 class Peers:
@@ -50,6 +60,7 @@ class Peers:
         self._loops = loops
         self._comm = comm = loops[0].comm
         self._has_left = False
+        self._late_notice: threading.Timer | None = None
         self._away_at = 0
         self._notices = {rank: _Notice() for rank in range(comm.size) if rank != comm.rank}
         self._values: list[deque[Any]] = [deque() for _ in range(comm.size)]
@@ -76,43 +87,72 @@ class Peers:
             patient: whether to wait even for a rank that is in a collective.
 
         Returns:
-            All ranks' values, or an empty list if a rank has left. None says that a rank waits in a
-            collective which this one has yet to reach: go on in the script, and call again.
+            The values of all ranks but lost ones, or an empty list if a rank has left. None says
+            that a rank waits in a collective which this one has yet to reach: go on in the script,
+            and call again.
         """
         self._before_meeting()
         for rank in self._notices:
             while not self._values[rank]:
                 if self._has_left or self._notices[rank].has_left:
                     return []
-                if not (patient or self._may_come(rank)):
+                if self._notices[rank].is_lost:
+                    break
+                # A rank that was last seen in a collective may have been lost there.
+                if not (patient or self._may_come(rank) or rank in lost_ranks(self._comm)):
                     return None
                 self.step_away()
                 self._read(rank)
-        return [values.popleft() for values in self._values]
+        return [values.popleft() for values in self._values if values]
 
-    def leave(self) -> None:
-        """This rank comes to no further meeting."""
-        if not self._has_left:
-            self._has_left = True
+    def leave(self, may_have_failed: bool = False) -> None:
+        """This rank comes to no further meeting.
+
+        An error leaves a loop just as `break` does, but the others go on dealing without a failed
+        joiner. So one that may have failed tells them only when its script meets them or ends, or
+        after a while.
+        """
+        is_new, self._has_left = not self._has_left, True
+        if is_new and may_have_failed and self._comm.may_lose and self._comm.rank:
+            self.step_away()
+            self._late_notice = threading.Timer(_FAILING, self._post_late, [self._notice()])
+            self._late_notice.daemon = True
+            self._late_notice.start()
+        elif is_new or self._late_notice is not None:
             self._announce()
+
+    def _post_late(self, notice: Packet) -> None:
+        comm = copy.copy(self._comm)
+        comm.phases = None  # those are the script's thread's
+        with contextlib.suppress(ThinwireError):  # the rank has failed, and closed its connections
+            post_to_all(comm, list(self._notices), notice, _TAG)
 
     def _may_come(self, rank: int) -> bool:
         notice = self._notices[rank]
-        return not (self._values[rank] or notice.has_left or notice.collectives > self.collectives)
+        is_gone = notice.has_left or notice.is_lost
+        return not (self._values[rank] or is_gone or notice.collectives > self.collectives)
 
     def _read(self, rank: int) -> None:
         with self._comm.phase("wait"):
-            notice, values = unpacked(self._comm.wait(rank, _TAG).packet)
+            packet = self._comm.wait(rank, _TAG).packet
+        if packet is None:
+            self._notices[rank] = _Notice(is_lost=True)
+            return
+        notice, values = unpacked(packet)
         self._notices[rank] = _Notice(*notice)
         self._values[rank] += values
 
     def _announce(self, *values: Any) -> None:
         if self._loops[0].closed:
             return
-        packet = packed([[self._loops[0].steps, self.collectives, self._has_left], values])
-        for rank in self._notices:
-            self._comm.post(rank, packet, _TAG)
+        if self._late_notice is not None:
+            self._late_notice.cancel()
+            self._late_notice = None
+        post_to_all(self._comm, list(self._notices), self._notice(*values), _TAG)
         self.step_away()
+
+    def _notice(self, *values: Any) -> Packet:
+        return packed([[self._loops[0].steps, self.collectives, self._has_left], values])
 
     def step_away(self) -> None:
         """Have the server hold no rank back for this one, until its next commit."""
@@ -125,7 +165,8 @@ class Peers:
     def _on_collective(self, _: str, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if spans_all_ranks((*args, *kwargs.values()), self._comm.size):
             self.collectives += 1
-            if self._meets and self._loops[0].method.follows_speed and not self._has_left:
+            is_awaited = not self._has_left or self._late_notice is not None
+            if self._meets and self._loops[0].method.follows_speed and is_awaited:
                 self._announce()
             self.step_away()
         return plain(*args, **kwargs)

@@ -30,7 +30,7 @@ from thinwire.loop.core._model_hooks import add_forward_pre_hook, members
 from thinwire.loop.core._refuse import SavedOnBuckets
 from thinwire.loop.hooks._base import AbstractHook, Part
 from thinwire.loop.hooks._checkpoint_files import complete_file, complete_folder, part_name
-from thinwire.loop.hooks._group import share
+from thinwire.loop.hooks._group import has_lost_a_rank, share
 from thinwire.loop.hooks._wrappers import alive, asked_by_thinwire
 from thinwire.loop.launch import current_launch
 from thinwire.loop.shared._equalize import PIECE
@@ -86,6 +86,8 @@ def gather_parts(hook: AbstractHook) -> dict[int, Part]:
     if own is None:
         return {}
     rank, simulated = hook.comm.rank, hook.comm.simulated
+    if hook.closed and hook.comm.may_lose and has_lost_a_rank():  # new connections need all ranks
+        return {} if rank else {0: own}
     leaves = () if rank else tree_leaves([own, _gathered.get(hook)])
     held = {fingerprint(x): x for x in leaves if _worth_comparing(x)}
 
@@ -108,7 +110,7 @@ def gather_parts(hook: AbstractHook) -> dict[int, Part]:
         return {}
     others = tree_map_only(str, filled_in, parts[1:])
     _keep_until_next_step(hook, others)
-    return dict(enumerate([own, *others]))
+    return {rank: part for rank, part in enumerate([own, *others]) if part is not None}
 
 
 def _worth_comparing(x: Any) -> bool:
@@ -130,18 +132,28 @@ def _keep_until_next_step(hook: AbstractHook, parts: list[Part]) -> None:
 
 
 def _gather(comm: Comm, sent: Part | None) -> list[Any]:
-    """What the other ranks have sent, on rank 0. Blocks."""
+    """What the other ranks have sent, on rank 0; None for one that is lost. Blocks."""
     streams = [io.BytesIO() for _ in range(comm.size)]
     if comm.rank:
         torch.save(sent, streams[comm.rank])
     data = streams[comm.rank].getbuffer() if comm.rank else b""
-    for start in range(0, max(Control(comm).share(len(data), "size of the part")), PIECE):
+    sizes = Control(comm).share(len(data), "size of the part")
+    lost = {rank for rank in range(1, comm.size) if not sizes[rank]}  # it has got rank 0's size
+    for start in range(0, max(sizes), PIECE):
         for rank, piece in enumerate(gather(comm, data[start : start + PIECE], "part")):
-            streams[rank].write(piece)
+            if piece is None:
+                lost.add(rank)
+            else:
+                streams[rank].write(piece)
         Control(comm).share(None, "piece of the part")  # or all of it would queue for a slow link
     for stream in streams:
         stream.seek(0)
-    return [] if comm.rank else [None, *(torch.load(x, weights_only=True) for x in streams[1:])]
+    if comm.rank:
+        return []
+    return [
+        None if not rank or rank in lost else torch.load(stream, weights_only=True)
+        for rank, stream in enumerate(streams)
+    ]
 
 
 def watch_loads(accelerator: Any) -> None:

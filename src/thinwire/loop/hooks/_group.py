@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from thinwire._backend.estimates import gather_objects, repeating_for_lost
 from thinwire._base.observing import tell
 from thinwire._base.system.files import replace
 from thinwire.loop.shared._equalize import (
@@ -40,8 +41,14 @@ def group_rank() -> int:
     return dist.get_rank() if _joined() else 0
 
 
+def has_lost_a_rank() -> bool:
+    """Whether the run has gone on without one, alike on all survivors. All ranks call. Blocks."""
+    ranks = share(group_rank())
+    return len(set(ranks)) < len(ranks)
+
+
 def share(value: Any) -> list[Any]:
-    """Every rank's small value, by rank. All ranks call. Blocks."""
+    """Every rank's small value, by rank. A lost rank's is rank 0's. All ranks call. Blocks."""
     if not _joined():
         return [value]
     # `all_gather_object` first gathers the sizes, which a short value can do without.
@@ -49,12 +56,13 @@ def share(value: Any) -> list[Any]:
     data = data if len(data) <= _SHORT else b""
     own = _for_group(torch.frombuffer(bytearray(data.ljust(_SHORT, b"\0")), dtype=torch.uint8))
     parts = [torch.empty_like(own) for _ in range(size)]
-    dist.all_gather(parts, own)
+    with repeating_for_lost():
+        dist.all_gather(parts, own)
     pickles = [part.cpu().numpy().tobytes() for part in parts]
     if all(map(any, pickles)):
         return list(map(pickle.loads, pickles))
     values: list[Any] = [None] * size
-    dist.all_gather_object(values, value)
+    gather_objects(lambda: dist.all_gather_object(values, value))
     return values
 
 

@@ -107,7 +107,10 @@ def progress_line(
 
 
 def closing_line(
-    hosts: Sequence[Host], is_split: bool = False, same_samples: bool | None = True
+    hosts: Sequence[Host],
+    is_split: bool = False,
+    same_samples: bool | None = True,
+    has_lost: bool = False,
 ) -> str:
     """Whether the other hosts helped, and what they sent.
 
@@ -115,11 +118,12 @@ def closing_line(
         hosts: The counters of all hosts.
         is_split: Whether each host holds only a part of the model.
         same_samples: Whether one host would have trained on as many samples. None is unknown.
+        has_lost: Whether a rank is lost. Its counters then lack its last seconds.
     """
     ranks = [rank for host in hosts for rank in host.ranks]
     samples, seconds = sum(rank.samples for rank in ranks), max(rank.elapsed for rank in ranks)
     sent = f"{size_words(sum(rank.sent for rank in ranks))} were sent."
-    if not is_split:
+    if not (is_split or has_lost):
         sent = f"{_shares_words(ranks)}{sent}"
     fastest = min(hosts, key=lambda host: host.seconds_alone(samples))
     alone = fastest.seconds_alone(samples)
@@ -143,7 +147,7 @@ def closing_line(
         )
     elif same_samples is None and gain >= _HELPS:
         text += " That saves time only if the script takes fewer steps than on one host."
-    if gain < _HELPS:
+    if gain < _HELPS and not has_lost:
         others = join_words([host.name for host in hosts if host is not fastest])
         text += (
             f" {others} did not help{' the speed' * is_split}: {fastest.name} waited "

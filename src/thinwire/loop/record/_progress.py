@@ -36,6 +36,7 @@ from thinwire.loop.record._recording import host_name
 from thinwire.report.words import join_words
 from thinwire.runtime.control import packed, share, unpacked
 from thinwire.units import format_rate, format_time
+from thinwire.wire._survivors import lost_ranks
 from thinwire.wire.sockets import SocketComm
 
 _FIRST_LINE, _NEXT_LINE, _SEND = 10.0, 30.0, 4.0
@@ -165,7 +166,9 @@ class Progress:
             self._print_at = own.elapsed + _NEXT_LINE
             self._receive(wait=False)
             step_time = (own.elapsed - self._first_step[1]) / (step - self._first_step[0])
-            hosts = self._by_host(aligned(self._counters, self._comm.rank, self._history))
+            gone = lost_ranks(self._comm)
+            counters = [Counters() if r in gone else x for r, x in enumerate(self._counters)]
+            hosts = self._by_host(aligned(counters, self._comm.rank, self._history))
             hosts = hosts if self._training.timed else []
             length = self._training.length() if self._leads_host else 0
             loss = sum(self._losses) / len(self._losses) if self._losses else None
@@ -223,8 +226,9 @@ class Progress:
             return ""
         is_split = self._training.method == "split"
         same_samples = is_split or current_launch().same_samples()
-        line = closing_line(self._by_host(self._counters), is_split, same_samples)
-        if not is_split and self._first_step is not None:
+        has_lost = bool(lost_ranks(self._comm))
+        line = closing_line(self._by_host(self._counters), is_split, same_samples, has_lost)
+        if not (is_split or has_lost) and self._first_step is not None:
             steps = self._last_step - self._first_step[0] + 1
             line += ddps_bytes_words(self._counters, steps * self._gradient_bytes)
         line = line if self._training.timed else untimed_line(self._counters)

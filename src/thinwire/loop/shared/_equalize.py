@@ -10,15 +10,14 @@ from typing import Any, NamedTuple, TypeAlias
 import torch
 from torch import nn
 
-from thinwire import collectives
 from thinwire._base.observing import tell
 from thinwire._base.rounding import round_alike, rounding, rounding_warning
 from thinwire.checkpoints.fingerprints import fingerprint
+from thinwire.collectives._surviving import broadcast_to_survivors
 from thinwire.errors import InputError
 from thinwire.loop.core._control import Control
 from thinwire.runtime.frozen import note_origin
 from thinwire.units import format_size, format_time
-from thinwire.wire.among import Among
 
 PIECE = 8 << 20
 """Bytes that are under way at a time. A transfer of more than one piece shows its progress."""
@@ -57,8 +56,8 @@ def channel_of(control: Control, timed: bool = True) -> Channel:
     def broadcast(piece: torch.Tensor, ranks: Sequence[int]) -> None:
         if comm.simulated and not timed:
             control.broadcast(piece, 0)
-        elif comm.rank in (0, *ranks):
-            collectives.broadcast(Among(comm, (0, *ranks)), piece, tag="weights")
+        else:
+            broadcast_to_survivors(comm, piece, 0, "weights", ranks)
 
     return Channel(comm.rank, control.share, broadcast, comm.now)
 

@@ -32,7 +32,9 @@ from thinwire.loop.core._control import Control
 from thinwire.loop.shared._equalize import digests_of, equalize, summary_of
 from thinwire.methods.background import sum_in_4_bits
 from thinwire.runtime.control import packed, unpacked
+from thinwire.wire._survivors import among_survivors
 from thinwire.wire.base import ANY, Comm
+from thinwire.wire.sockets import SocketComm
 
 _KEPT_BYTES = 256 << 20
 """Older copies are dropped beyond this size; the newest is always kept."""
@@ -129,6 +131,10 @@ def edited_unlike(edited: Sequence[float]) -> bool:
 def find_mean(control: Control, own: Weights, last: Mean | None = None) -> Mean:
     """Compare digests, average the parameters that differ, and write rank 0's buffers into `own`.
     Nothing is sent again if no rank has changed since `last`. All ranks call. Blocks."""
+    return among_survivors(control.comm, lambda comm: _find_mean(Control(comm), own, last))
+
+
+def _find_mean(control: Control, own: Weights, last: Mean | None) -> Mean:
     summaries = [summary_of(own.digests), summary_of(digests_of(own.buffers))]
     sources, buffers = zip(*control.share(summaries, "own"), strict=True)
     mean = Mean(own, list(sources))
@@ -296,23 +302,25 @@ class AveragingService:
             self._send(["stop"])
 
     def _send(self, message: list[Any]) -> None:
-        """To rank 0's task. An endpoint can't post to itself, so rank 0 goes by way of rank 1."""
+        """To rank 0's task."""
         self._comm.until(lambda: self._inner is not None)
-        assert self._inner is not None
-        self._inner.post(0 if self._comm.rank else 1, packed([False, message]), "meet")
+        assert isinstance(self._inner, SocketComm)
+        if self._comm.rank:
+            self._inner.post(0, packed(message), "meet")
+        else:
+            self._inner.post_to_self(packed(message), "meet")
 
     # The task.
 
     def _listen(self, comm: Comm) -> None:
         self._inner = comm
         while True:
-            relayed, message = unpacked(comm.wait(ANY, "meet", math.inf).packet)
-            if comm.rank == 0:
-                for rank in range(1, comm.size):
-                    comm.post(rank, packed([True, message]), "meet")
-            elif not relayed:
-                comm.post(0, packed([False, message]), "meet")
+            packet = comm.wait(ANY, "meet", math.inf).packet
+            if packet is None:  # a rank is lost
                 continue
+            for rank in () if comm.rank else range(1, comm.size):
+                comm.post(rank, packet, "meet")
+            message = unpacked(packet)
             if message[0] == "stop":
                 return
             _, asker, steps, evaluating, entered = message

@@ -50,7 +50,10 @@ from thinwire.run.settings import MethodSpec
 
 
 def impose(
-    spec: MethodSpec, on_start: Callable[[nn.Module], None], parts: Parts | None = "equal"
+    spec: MethodSpec,
+    on_start: Callable[[nn.Module], None],
+    parts: Parts | None = "equal",
+    on_forward: Callable[[DistributedDataParallel, Any, Any], None] | None = None,
 ) -> UnequalBatches | None:
     """Have the script that runs next in this process train with a method.
 
@@ -58,6 +61,7 @@ def impose(
         spec: the method.
         on_start: called with the model whenever the method has begun to train one.
         parts: the ranks' shares of each batch; None for the default of `thinwire run`.
+        on_forward: called before each call of a wrapped model, with it and the call's arguments.
 
     Returns:
         What divides the batches; None if they stay equal.
@@ -79,7 +83,7 @@ def impose(
             tell_of_equal_steps(open_hooks[-1].method, "Lightning counts the batches itself")
 
     set_launch(Launch(method=spec.name, settings=spec.settings, on_start=started, parts=parts))
-    hooking.install()
+    hooking.install(on_forward)
     # The baseline `ddp` keeps PyTorch's first broadcast.
     wrap = functools.partial(_wrap, spec.name != "ddp", unequal)
     patch("torch.nn.parallel.DistributedDataParallel.__init__", wrap)
@@ -163,23 +167,27 @@ class _Hooking:
         self._hooks: weakref.WeakSet[AbstractHook] = weakref.WeakSet()
         self._loss: _StepLoss | None = None
 
-    def install(self) -> None:
-        """Patch torch for the rest of the process."""
+    def install(self, on_forward: Callable[..., None] | None) -> None:
+        """Patch torch for the rest of the process; see `impose`."""
         before: Any = torch.compiler.disable(self._before_forward)
         after: Any = torch.compiler.disable(self._after_forward)
 
         def hooked_call(call: Any, ddp: Any, *args: Any, **kwargs: Any) -> Any:
-            before(ddp, args, kwargs)
+            before(ddp, args, kwargs, on_forward)
             output = call(ddp, *args, **kwargs)
             after(ddp, output)
             return output
 
         patch("torch.nn.parallel.DistributedDataParallel.__call__", hooked_call)
 
-    def _before_forward(self, ddp: DistributedDataParallel, args: Any, kwargs: Any) -> None:
+    def _before_forward(
+        self, ddp: DistributedDataParallel, args: Any, kwargs: Any, then: Callable[..., None] | None
+    ) -> None:
         self._hook(ddp)
         if self._unequal is not None:
             self._unequal.before_forward(ddp, args, kwargs)
+        if then is not None:
+            then(ddp, args, kwargs)
 
     def _hook(self, ddp: DistributedDataParallel) -> None:
         if not torch.is_grad_enabled() or ddp in self.hooked:

@@ -6,6 +6,7 @@ import contextlib
 import io
 import os
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
 
 from thinwire._base.folders import claim_folder
@@ -26,6 +27,7 @@ class RunReport:
         is_new: whether this process has made that folder.
         endings: those of this process, on the first rank of a host.
         trained: whether this process has trained to its end, recorded or not.
+        last_warning: called at the end, for a warning that the closing line repeats.
     """
 
     def __init__(self, out: str | None):
@@ -35,11 +37,15 @@ class RunReport:
         self.folder = os.path.abspath(out or (_new_folder() if self._is_root else "runs"))
         self.endings: list[Ending] = []
         self.trained = False
+        self.last_warning: Callable[[], str] = str
 
     def close(self) -> None:
         """Write the report, also of a training that has failed, and print the closing line."""
         if os.getpid() != self._pid:
             return
+        if (warning := self.last_warning()) and self.endings:
+            last = self.endings[-1]
+            self.endings[-1] = last._replace(outcome=f"{last.outcome} {warning}")
         for ending in self.endings:
             if not self._is_root:
                 where = f"on {ending.host}, in {ending.folder}"

@@ -1,4 +1,4 @@
-"""What the first host's ranks do when a joiner is lost.
+"""What the first host's ranks do when a joiner is lost, and the training can't go on without it.
 
 No rank knows which exchange is the script's last. So the script goes on until it needs the lost
 rank. If it never does, it ends well. Otherwise rank 0 saves its weights before it ends.
@@ -47,6 +47,9 @@ _WAITING = (
 )
 """Modules in which a script waits for other ranks."""
 
+_MEETING = ("thinwire.wire.rendezvous", "thinwire.wire.store", "thinwire.run._unedited._starting")
+"""Those in which it still waits for a lost rank after the run has gone on without that."""
+
 _TURN = 0.5
 
 _WAITING_TURNS = 10
@@ -83,6 +86,7 @@ class Rescue:
         self.outlived = False
         self._passes = 0
         self._reason = ""
+        self._outlived_loss = ""
         self._saving = threading.Lock()
         self._advice: list[str] = []
         self._has_saved = False
@@ -104,6 +108,14 @@ class Rescue:
             script = threading.get_ident()
             threading.Thread(target=self._watch, args=[script], daemon=True).start()
 
+    def on_going_on(self, reason: str) -> None:
+        """The run goes on without a joiner. Any later failure may follow from that."""
+        self._outlived_loss = reason
+
+    def give_up(self, reason: str) -> None:
+        """A joiner is lost, and the run doesn't go on without it."""
+        self._reason = reason
+
     def finish(self, finish: Callable[[], None]) -> None:
         """The script has ended well, so nothing is lost if the method's end fails. Blocks."""
         self._script_ended = True
@@ -120,6 +132,8 @@ class Rescue:
         """Save the weights if this error comes from another rank's end."""
         if error is not None and self._follows_from_loss(error):
             self.save()
+        elif isinstance(error, Exception) and self._outlived_loss:
+            self.save("the script has failed after a joiner was lost")
 
     def save_elsewhere(self, error: BaseException | None) -> None:
         """Save the weights on another disk if this error comes from a full one."""
@@ -152,10 +166,12 @@ class Rescue:
     def _watch(self, script: int) -> None:
         """A host that sleeps closes no connection, and nothing wakes a wait of gloo or NCCL. So
         this thread looks where the script stands, and ends the process in its place."""
-        while not self._reason:
+        meeting = 0
+        while not self._has_given_up():
+            meeting = meeting + 1 if self._outlived_loss and _meets(script) else 0
+            if meeting >= _WAITING_TURNS:
+                self.exit()
             time.sleep(_TURN)
-            with contextlib.suppress(OSError):
-                self._reason = Path(self._lost_file).read_text("utf-8", "replace")
         waiting = still = 0
         before = None
         while (frame := sys._current_frames().get(script)) is not None:
@@ -171,13 +187,19 @@ class Rescue:
                 self.advise()
             time.sleep(_TURN)
 
+    def _has_given_up(self) -> bool:
+        with contextlib.suppress(OSError):
+            self._reason = self._reason or Path(self._lost_file).read_text("utf-8", "replace")
+        return bool(self._reason)
+
     def exit(self) -> NoReturn:
         """End the process from another thread than the script's, which waits in vain."""
         try:
             if not self._script_ended:
                 self.save()
                 self.advise()
-                tell_launcher(_LostError(self._reason))
+                again = f"the script waits for all ranks, but {self._outlived_loss}"
+                tell_launcher(_LostError(self._reason or again))
             self._before_exit()
             sys.stdout.flush()
         finally:
@@ -215,6 +237,18 @@ def _waits(frames: Sequence[FrameType]) -> bool:
     # DDP's frames also lie around every forward pass, so they count only as the innermost.
     in_ddp = modules[-1:] == ["torch.nn.parallel.distributed"]
     return in_ddp or any(module.startswith(_WAITING) for module in modules)
+
+
+def _meets(thread: int) -> bool:
+    """Whether a thread opens new connections, as a second stage of the training does.
+
+    No frame is kept. It would keep its tensors, and freeing those in a daemon thread aborts a
+    process that is just ending.
+    """
+    frame = sys._current_frames().get(thread)
+    while frame is not None and not str(frame.f_globals.get("__name__")).startswith(_MEETING):
+        frame = frame.f_back
+    return frame is not None
 
 
 def save_weights(model: Any, path: Path, why: str) -> str:

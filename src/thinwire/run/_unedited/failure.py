@@ -24,6 +24,9 @@ end its ranks for a lost joiner."""
 LOST_FILE = "THINWIRE_LOST_FILE"
 """Names a file in which that launcher says what has happened to a joiner."""
 
+GO_ON_FILE = "THINWIRE_GO_ON_FILE"
+"""Names a file that exists while rank 0 could go on without a joiner. It is empty if it mustn't."""
+
 STOP_FILE = "THINWIRE_STOP_FILE"
 """Names a file in which a launcher names the signal that its ranks are about to get."""
 
@@ -71,6 +74,23 @@ def _room_of(file: Path) -> Path:
 def answer_file(stop_file: Path, rank: int) -> Path:
     """The file that a rank makes when it is ready for the signal."""
     return stop_file.with_suffix(f".{rank}")
+
+
+def tell_lost_host(go_on_file: Path, name: str, ranks: range, reason: str) -> None:
+    """Have rank 0 go on without a host."""
+    file = go_on_file.with_name(f"{go_on_file.name}-{ranks.start}.lost")
+    leave(file, f"{ranks.start}\n{ranks.stop}\n{name}\n{reason}")
+
+
+def read_lost_hosts(go_on_file: Path) -> list[tuple[str, list[int], str]]:
+    """The name, the ranks and the reason of each host that was told since the last call."""
+    hosts = []
+    for file in sorted(go_on_file.parent.glob(f"{go_on_file.name}-*.lost")):
+        with contextlib.suppress(OSError):
+            start, stop, name, reason = file.read_text("utf-8", "replace").split("\n", 3)
+            file.unlink()
+            hosts.append((name, list(range(int(start), int(stop))), reason))
+    return hosts
 
 
 def attach_log() -> None:

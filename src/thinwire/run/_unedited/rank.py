@@ -47,6 +47,7 @@ from thinwire.loop.interface import (
 from thinwire.loop.launch import Launch, current_launch, set_launch
 from thinwire.methods.table import python_arguments
 from thinwire.run._unedited._frameworks import allow_any_device, place_frameworks
+from thinwire.run._unedited._going_on import GoingOn
 from thinwire.run._unedited._imposed import impose
 from thinwire.run._unedited._report import RunReport
 from thinwire.run._unedited._rescue import Rescue
@@ -278,7 +279,10 @@ class _Watch:
             set_launch(Launch(on_start=self.on_start))
         else:
             place_frameworks()
-            self._unequal = impose(self._spec, self.on_start, parts)
+            going_on = GoingOn(self._spec.name, self.rescue, lambda: self.stopping.is_asked)
+            self._unequal = impose(self._spec, self.on_start, parts, going_on.before_forward)
+            going_on.unequal = self._unequal
+            report.last_warning = going_on.close
         allow_any_device()
         self._start.install(is_split, is_child)
         launch = dataclasses.replace(
@@ -332,7 +336,7 @@ class _Watch:
         trial = self._unequal.trial
         if trial.is_on and self._restart is not None:
             self._restart.request_after(error)
-        if trial.has_begun and not isinstance(error, ThinwireError):
+        if (trial.has_begun or trial.grown_to) and not isinstance(error, ThinwireError):
             error.add_note(f"thinwire: {trial.advice()}")
 
     def check_end(self) -> None:

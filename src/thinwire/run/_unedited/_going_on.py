@@ -1,0 +1,265 @@
+"""Lets a script's training go on without a lost joiner, and says what that has cost.
+
+Rank 0 learns of a loss when a connection ends, or from its launcher, which also notices silence and
+knows the reason. `wire/_lost.py` then makes all survivors agree. The launcher reads from a file
+whether the training could go on, and otherwise ends the run as `_rescue.py` describes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import numbers
+import os
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+from thinwire._backend import estimates
+from thinwire._backend.group import WireGroup
+from thinwire._base.fibers import inside_backward
+from thinwire._base.observing import tell
+from thinwire._base.patching import patch_everywhere
+from thinwire.loop import rank, size
+from thinwire.loop.interface import (
+    Journal,
+    LeftOut,
+    Loop,
+    UnequalBatches,
+    hook_of,
+    num_samples,
+    open_hooks,
+    running,
+)
+from thinwire.methods import SSGD, Auto, load_method
+from thinwire.methods._going_on import goes_on
+from thinwire.report.words import join_words
+from thinwire.run._unedited._rescue import Rescue
+from thinwire.run._unedited.failure import GO_ON_FILE, read_lost_hosts
+from thinwire.wire._lost import Decider, allow_losses
+
+_TURN = 0.1
+
+_REASON_WAIT = 3.0
+"""Seconds for which the line waits for the launcher's reason, which says more than a closed
+connection does."""
+
+_ESTIMATES = (
+    "from now on, the script's sums and gathers of single numbers are estimates, in which the "
+    "survivors' values stand in for a lost rank's"
+)
+
+
+@dataclass
+class _Loss:
+    """A lost host. Its name is empty until the launcher has given it."""
+
+    ranks: list[int]
+    reason: str
+    step: int
+    outlook: str
+    name: str = ""
+    time: float = field(default_factory=time.monotonic)
+    is_told: bool = False
+
+    def __str__(self) -> str:
+        ranks = f"rank{'s' * (len(self.ranks) > 1)} {join_words(list(map(str, self.ranks)))}"
+        who = f"{self.name} ({ranks})" if self.name else ranks
+        return f"{who} after step {self.step}, because {self.reason.rstrip('. ')}"
+
+
+class GoingOn:
+    """One rank's part. It does nothing unless `run --hosts` and the method allow losses.
+
+    Args:
+        method: the name that `--method` gives, or "auto".
+        rescue: keeps the weights where the script can't go on after all.
+        is_stopping: whether the run is being stopped, so that an ending joiner isn't lost.
+
+    Attributes:
+        unequal: gives a lost rank's samples to the others; None with equal batches.
+    """
+
+    def __init__(self, method: str, rescue: Rescue, is_stopping: Callable[[], bool]):
+        self.unequal: UnequalBatches | None = None
+        self._rescue = rescue
+        self._is_stopping = is_stopping
+        self._file: Path | None = None  # on rank 0, while it decides
+        self._decider = Decider(self._may_go_on, self._on_loss)
+        self._left_out = LeftOut()
+        self._losses: list[_Loss] = []
+        self._journal: Journal | None = None
+        self._last_row: object = None
+        self._steps = 0
+        self._is_suited = self._is_watching = False
+        self._has_estimated = self._has_told_of_estimates = False
+        self._telling = threading.Lock()
+        self._pid = os.getpid()
+        name = os.environ.get(GO_ON_FILE)
+        if not name or not goes_on(load_method(method)):
+            return
+        allow_losses(self._decider)
+        patch_everywhere("torch.distributed", ("all_gather_object", "gather_object"), _gather)
+        if rank() == 0:
+            self._file = Path(name)
+            estimates.on_estimate.append(lambda: setattr(self, "_has_estimated", True))
+
+    def before_forward(
+        self, ddp: DistributedDataParallel, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> None:
+        """A wrapped model is called."""
+        if self._file is None or not torch.is_grad_enabled() or inside_backward():
+            return
+        hook = hook_of(ddp.module)
+        loop = hook.loops[0] if hook is not None and hook.loops else None
+        self._is_suited = loop is not None and isinstance(ddp.process_group, WireGroup)
+        if loop is None:
+            return
+        self._journal = self._journal if loop.journal is None else loop.journal
+        self._steps = loop.steps
+        row = None if self.unequal is None else self.unequal.row
+        if row is None and loop.global_step.has_gone_by_speed:
+            self._left_out.on_dealt_batch(loop, num_samples([*args, kwargs]))
+        elif row is None:
+            self._left_out.on_batch(loop, [num_samples([*args, kwargs])] * size())
+        elif row is not self._last_row:
+            self._left_out.on_batch(loop, row.sizes)
+        self._last_row = row
+        if not self._is_watching:
+            self._is_watching = True
+            threading.Thread(target=self._watch, daemon=True).start()
+
+    def close(self) -> str:
+        """The script has ended. Returns what its summary must repeat, and records that."""
+        if os.getpid() != self._pid:
+            return ""
+        with self._telling:
+            if (file := self._file) is None or not self._is_watching:
+                return ""
+            with contextlib.suppress(OSError):
+                file.unlink()
+            self._read_launcher(file)
+            self._file = None
+            self._tell(is_late=True)
+        if not self._losses:
+            return ""
+        hosts = "; and without ".join(map(str, self._losses))
+        text = f"Warning: the run went on without {hosts}. {_left_out_words(self._left_out.total)}."
+        if self._has_estimated:
+            text += " The script's later sums and gathers of single numbers were estimates."
+        if self._journal is not None:
+            self._journal.note(text)
+        return text
+
+    # Called by any thread.
+
+    def _may_go_on(self) -> bool:
+        is_on_trial = self.unequal is not None and self.unequal.trial.is_on
+        is_over = self._file is None or self._is_stopping()
+        if not self._is_suited or not self._steps or is_on_trial or is_over:
+            return False
+        return all(hook.loops for hook in list(open_hooks)) and all(map(_goes_on, list(running)))
+
+    def _on_loss(self, ranks: list[int], reason: str) -> None:
+        loop = next(iter(list(running)), None)
+        steps = self._steps + 1 if loop is None else loop.steps
+        outlook = "The training is over, so no samples were left out"
+        if loop is not None:
+            outlook = self._outlook(loop, ranks)
+        self._losses.append(_Loss(ranks, reason, steps, outlook))
+        self._rescue.on_going_on(reason)
+
+    def _outlook(self, loop: Loop, ranks: list[int]) -> str:
+        count = self._left_out.on_loss(loop, ranks)
+        if (desk := self._left_out.desk) is not None:
+            obstacle = "the script needs equally many steps on all ranks" * desk.is_even
+        elif self.unequal is None:
+            obstacle = "their batches must stay equal"
+        elif not (obstacle := self.unequal.why_no_takeover()):
+            count += self.unequal.samples_ahead(ranks)
+        if not obstacle:
+            return f"The others take over its samples. {_left_out_words(count)}"
+        return (
+            f"The others can't take over its samples, because {obstacle}. "
+            f"{_left_out_words(count)} so far, and its share of each further step is too"
+        )
+
+    # The thread.
+
+    def _watch(self) -> None:
+        could_go_on = False
+        while True:
+            with self._telling:
+                if (file := self._file) is None:
+                    return
+                if self._may_go_on() != could_go_on:
+                    with contextlib.suppress(OSError):
+                        file.unlink() if could_go_on else file.touch()
+                        could_go_on = not could_go_on
+                self._read_launcher(file)
+                self._tell(is_late=False)
+            time.sleep(_TURN)
+
+    def _read_launcher(self, file: Path) -> None:
+        for name, ranks, reason in read_lost_hosts(file):
+            if not self._decider.lose(ranks, reason):
+                self._rescue.give_up(reason)
+            for loss in self._losses:
+                if loss.ranks[0] in ranks and not loss.is_told:
+                    loss.name, loss.reason = name, reason
+
+    def _tell(self, is_late: bool) -> None:
+        for loss in list(self._losses):
+            is_due = is_late or loss.name or time.monotonic() > loss.time + _REASON_WAIT
+            if is_due and not loss.is_told:
+                loss.is_told = True
+                tell(f"the run goes on without {loss}. {loss.outlook}")
+        are_told = all(loss.is_told for loss in self._losses)
+        if self._has_estimated and are_told and not self._has_told_of_estimates:
+            self._has_told_of_estimates = True
+            tell(_ESTIMATES)
+
+
+def _goes_on(loop: Loop) -> bool:
+    """`auto` may have taken another method from a checkpoint, or found none to choose."""
+    kind = type(loop.method)
+    is_ready = kind is SSGD or (kind is not Auto and goes_on(kind))
+    return loop.inside_ddp and loop.comm.may_lose and is_ready
+
+
+def _left_out_words(count: int) -> str:
+    return f"About {count:,} samples were left out" if count else "No samples were left out"
+
+
+def _gather(name: str, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """The backend sees only an object's bytes, so it is told here if those are single numbers."""
+    if not _is_metric(kwargs["obj"] if "obj" in kwargs else args[name == "all_gather_object"]):
+        return plain(*args, **kwargs)
+    if name == "all_gather_object":
+        has_repeated = estimates.gather_objects(lambda: plain(*args, **kwargs))
+    else:
+        with estimates.repeating_for_lost() as repeats:
+            plain(*args, **kwargs)
+        has_repeated = bool(repeats.ranks)
+    if has_repeated:
+        estimates.note_estimate()
+
+
+def _is_metric(value: Any) -> bool:
+    """A number, or a few in a tuple or by their names. A list is more likely of predictions.
+
+    >>> _is_metric({"loss": 0.5, "count": 8}), _is_metric({17: 0.5}), _is_metric([0.5])
+    (True, False, False)
+    """
+    if isinstance(value, Mapping) and all(isinstance(key, str) for key in value):
+        value = tuple(value.values())
+    values = value if isinstance(value, tuple) else (value,)
+    return len(values) <= estimates.FEW and all(
+        x is None or isinstance(x, numbers.Number) or (torch.is_tensor(x) and x.numel() == 1)
+        for x in values
+    )

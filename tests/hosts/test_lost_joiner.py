@@ -1,0 +1,132 @@
+"""`run --hosts` with real launchers and ranks goes on without a lost joiner, or rescues."""
+
+import re
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks"))
+
+from links._faults_cases import SCRIPT, Case, Fault, outcome
+
+pytestmark = [pytest.mark.distributed, pytest.mark.slow]
+
+
+def start(pc, script, *words, hosts):
+    first = pc("first", torch=True)
+    first.write({"train.py": script})
+    invitation = first.host(*words, hosts=hosts)
+    joiners = []
+    for number in range(1, hosts):
+        joiners.append(pc(f"pc{number}", torch=True).join(invitation))
+        if number < hosts - 1:  # the order in which they are ready gives the ranks
+            first.wait_for("waiting for 1 more machine\n")
+    return first, *joiners
+
+
+def with_fault(pc, tmp_path, script, method, fault, *options):
+    """Three hosts train for 3 epochs of 32 steps, and one joiner fails in the second."""
+    case = Case(script=script, method=method, fault=fault, samples=1536, epochs=3)
+    first, *joiners = start(pc, SCRIPT.read_text(), *options, *case.words(tmp_path), hosts=3)
+    first.ends_with(0)
+    joiners[2 - fault.rank].ends_with(0, f"the run goes on without pc{fault.rank}")
+    seen = outcome(case, tmp_path, first.output)
+    assert seen["agree"]
+    assert (tmp_path / "model.pt").exists()
+    assert first.output.count(f"the run goes on without pc{fault.rank} (rank {fault.rank})") == 1
+    assert "The others take over its samples" in first.output
+    report = next(first.folder.glob("runs/*/report.html")).read_text()
+    assert f"the run went on without pc{fault.rank}" in report
+    assert seen["said"] is not None
+    assert seen["missing"] < 500  # of more than 500 that the joiner had yet to train on
+    return first, seen
+
+
+# Fixed shares have their trial in the first steps. Measured ones could have it during the fault.
+
+
+def test_auto_goes_on_without_a_joiner_that_is_killed_in_an_exchange(pc, tmp_path):
+    fault = Fault(kind="kill", moment="exchange", posts=1)
+    first, seen = with_fault(pc, tmp_path, "ddp", "auto", fault, "--parts", "1:1:2")
+    assert "was killed by SIGKILL" in first.output
+    assert first.output.count("sums and gathers of single numbers are estimates") == 1
+    assert (seen["twice"], seen["evaluated"]) == (0, [252] * 3)
+
+
+def test_a_trainer_evaluates_all_samples_although_a_host_dies_in_the_evaluation(
+    pc, tmp_path, frameworks
+):
+    fault = Fault(kind="host", moment="evaluation")
+    _, seen = with_fault(pc, tmp_path, "trainer", "continuous", fault, "--parts", "1:1:2")
+    assert (seen["twice"], seen["evaluated"]) == (0, [250] * 4)
+
+
+def test_a_joiners_error_is_not_taken_for_a_break_out_of_the_loop(pc, tmp_path):
+    fault = Fault(kind="exception", moment="step", rank=1, step=2)
+    first, _ = with_fault(pc, tmp_path, "ddp", "adsp", fault)
+    assert "RuntimeError: the planned fault" in first.output
+    assert not re.search("left the loop early|its own model", first.output)
+
+
+TWO_HOSTS = """
+import os, signal, sys, time, torch, torch.distributed as dist
+from torch.utils.data import DataLoader, DistributedSampler
+
+dist.init_process_group("gloo")
+rank, habit = dist.get_rank(), sys.argv[1]
+torch.manual_seed(0)
+data = torch.randn(800, 16)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(16, 16))
+optimizer = torch.optim.SGD(model.parameters(), 0.5)
+
+def fail_if_due(steps=[]):
+    steps.append(None)
+    if rank == 1 and len(steps) == 30 and habit == "sleep":
+        os.kill(os.getppid(), signal.SIGSTOP)
+        os.kill(os.getpid(), signal.SIGSTOP)
+    if rank == 1 and len(steps) == 12 and habit != "sleep":
+        os._exit(9)
+
+samples = 0
+for x in DataLoader(data, 4, sampler=DistributedSampler(data)):
+    time.sleep(0.02)
+    fail_if_due()
+    output = model(x)
+    if habit == "sleep" and len(x) == 8:
+        raise torch.OutOfMemoryError("out of memory")
+    optimizer.zero_grad()
+    (output - x.roll(1, 1)).square().mean().backward()
+    optimizer.step()
+    samples += len(x)
+print("samples", samples)
+if habit == "gather":
+    dist.all_gather([torch.empty(4, 16), torch.empty(4, 16)], torch.ones(4, 16))
+torch.save(model.module.state_dict(), "model.pt")
+"""
+
+
+def test_ashl_trains_to_the_end_and_saves_without_its_only_joiner(pc):
+    first, _ = start(pc, TWO_HOSTS, "--method", "ashl", "train.py", "exit", hosts=2)
+    first.ends_with(0, "the run goes on without pc1 (rank 1)")
+    weight = torch.load(first.folder / "model.pt")["weight"]
+    assert (weight - torch.eye(16).roll(1, 0)).abs().max() < 0.1
+    assert int(re.search(r"samples (\d+)", first.output)[1]) > 650
+    assert not list(first.folder.glob("rescued-*"))
+
+
+def test_a_gather_of_predictions_ends_the_run_with_the_rescue(pc):
+    options = "--method", "continuous:pace=equal", "--parts", "equal"
+    first, _ = start(pc, TWO_HOSTS, *options, "train.py", "gather", hosts=2)
+    first.ends_with(1, "the script's all_gather needs the lost rank's values")
+    assert "can't take over its samples, because their batches must stay equal" in first.output
+    assert [file.name[:7] for file in first.folder.glob("*.pt")] == ["rescued"]
+
+
+def test_too_little_memory_for_a_silent_joiners_samples_ends_the_run_with_the_rescue(pc):
+    options = "--method", "continuous", "--parts", "3:1", "--silence", "12"
+    first, _ = start(pc, TWO_HOSTS, *options, "train.py", "sleep", hosts=2)
+    first.ends_with(1, "batch has grown to 8 samples")
+    assert re.search("goes on without pc1 .* silent", first.output)
+    assert [file.name[:7] for file in first.folder.glob("*.pt")] == ["rescued"]
