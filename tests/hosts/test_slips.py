@@ -67,6 +67,8 @@ def test_two_runs_say_what_they_gained_and_are_reported_together(pc):
     pc.start("run", "--processes", 2, "--method", "localsgd:every=5", "--out", "b", "ddp.py")
     pc.ends_with(0, "DDP would have sent about 2 MB.")  # 25 steps of 40 kB, in both directions
     assert "stands after" not in pc.output
+    page = (pc.folder / "b/report.html").read_text()
+    assert re.search(r">2 ranks trained on \S+ samples a second.</h1><p>That took", page)
     workers = json.loads((pc.folder / "b/summary.json").read_text())["workers"]
     assert [worker["share"] for worker in workers] == [0.25, 0.75]
 

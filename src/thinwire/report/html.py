@@ -43,6 +43,7 @@ _MOST_LINES = 8
 _LOG_FROM = 6.0
 _LOG_DECADES = 1000.0
 _GAIN = re.compile(r"(\d+ hosts) (trained on .*?): (.*× the throughput .*)")
+_SPEED = re.compile(r"(\d+ ranks?) on one host (trained on .*) for (.*)\.")
 
 
 def report_html(record: Record, comparison: Comparison) -> str:
@@ -130,6 +131,8 @@ def _headline(comparison: Comparison) -> tuple[str, str]:
     first, *rest = re.split(r"(?<=\.) ", comparison.outcome, maxsplit=1)
     if (gain := _GAIN.fullmatch(first)) is not None:
         first, rest = f"{gain[1]} gave {gain[3]}", [f"They {gain[2]}.", *rest]
+    elif (speed := _SPEED.fullmatch(first)) is not None:
+        first, rest = f"{speed[1]} {speed[2]}.", [f"That took {speed[3]} on one host.", *rest]
     return first, " ".join(rest)
 
 
