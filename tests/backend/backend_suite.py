@@ -151,6 +151,29 @@ def messages_keep_their_order_and_tags(rank, size):
 
 
 @check
+def messages_come_from_any_source(rank, size):
+    got = torch.empty(2)
+    if rank:
+        for number in range(2):
+            dist.send(torch.tensor([rank, number]).float(), 0, tag=5)
+    else:
+        dist.recv(got, 1, tag=5)
+        seen = [(dist.recv(got, tag=5), *got.tolist()) for _ in range(2 * size - 3)]
+        due = [(src, src, number) for src in range(1, size) for number in range(2)][1:]
+        assert sorted(seen, key=lambda each: each[0]) == due
+
+
+@check
+def several_tensors_are_gathered_at_once(rank, size):
+    got = [[torch.empty(1), torch.empty(2, 1)] for _ in range(size)]
+    with warnings.catch_warnings(action="ignore"):  # it is deprecated
+        dist.all_gather_coalesced(
+            got, [torch.tensor([rank]).float(), torch.full((2, 1), -1.0 * rank)]
+        )
+    assert [[x.sum().item() for x in own] for own in got] == [[r, -2 * r] for r in range(size)]
+
+
+@check
 def a_barrier_waits_for_all(rank, size):
     store = dist.distributed_c10d._get_default_store()
     if rank == 0:

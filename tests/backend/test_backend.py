@@ -72,7 +72,6 @@ def scenarios(rank, size):
     seen["like NCCL"] = small.float().tolist(), [x.tolist() for x in parts], flat.tolist()
 
     seen["refused"] = [
-        error_of(dist.recv, torch.ones(1)),
         error_of(dist.all_reduce, torch.ones(1), dist._make_nccl_premul_sum(2.0)),
         error_of(dist.all_reduce, torch.ones(1), dist.ReduceOp.BOR),
         error_of(dist.broadcast, torch.ones(1).to_sparse(), 0),
@@ -128,7 +127,6 @@ def test_calls_that_only_nccl_takes_work_too(seen):
 def test_the_rest_is_refused_by_name(seen):
     start = "UnsupportedError: thinwire's backend of torch.distributed doesn't support "
     assert [text.removeprefix(start) for text in seen[0]["refused"]] == [
-        "recv without a source",
         "ReduceOp.PREMUL_SUM",
         "ReduceOp.BOR of torch.float32",
         "broadcast of a torch.sparse_coo tensor",

@@ -38,6 +38,7 @@ def with_fault(pc, tmp_path, script, method, fault, *options):
     assert first.output.count(f"the run goes on without pc{fault.rank} (rank {fault.rank})") == 1
     assert "The others take over its samples" in first.output
     report = next(first.folder.glob("runs/*/report.html")).read_text()
+    assert " lost</text>" in report  # the mark in the curves
     assert f"the run went on without pc{fault.rank}" in report
     assert seen["said"] is not None
     assert seen["missing"] < 500  # of more than 500 that the joiner had yet to train on

@@ -22,6 +22,7 @@ import torch
 import torch.distributed as dist
 
 from thinwire._backend import operations
+from thinwire._backend.any_source import FromAnySource
 from thinwire._backend.connections import Connections
 from thinwire._backend.estimates import gathered, summands
 from thinwire._backend.members import Members
@@ -36,8 +37,6 @@ from thinwire.wire.rendezvous import Meeting
 Tensors = Sequence[torch.Tensor]
 
 _REFUSED = {
-    "recv_anysource": "recv without a source",
-    "allgather_coalesced": "all_gather_coalesced",
     "split_group": "split_group; use new_group",
     "merge_remote_group": "merge_remote_group",
     "new_window": "one-sided windows",
@@ -230,6 +229,17 @@ class WireGroup(dist.ProcessGroup):
 
         return self._collective(program, [own], results, opts)
 
+    def allgather_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> Work:
+        """`outputs` has a list for each rank, with a tensor for each input."""
+        columns = [self._by_rank("all_gather", each) for each in zip(*outputs, strict=True)]
+        results = _dense("all_gather", [x for into in columns for x in into.values()])
+
+        def program(comm: Members, flats: list[torch.Tensor]) -> Tensors:
+            pairs = zip(flats, columns, strict=True)
+            return [x for flat, into in pairs for x in operations.all_gather(comm, flat, into)]
+
+        return self._collective(program, _dense("all_gather", inputs), results, opts)
+
     def all_gather_single(self, output: Any, input: Any, opts: Any = None) -> Work:
         return self.all_gather_single_coalesced([output], [input], opts)
 
@@ -325,6 +335,30 @@ class WireGroup(dist.ProcessGroup):
 
         return self._message(src, self.rank(), tag, program, [], [output])
 
+    def recv_anysource(self, tensors: Any, tag: int = 0) -> FromAnySource:
+        [output] = _dense("send and recv", [_one(tensors)])
+        return FromAnySource(lambda: self._take_any(output, tag), self._timeout)
+
+    def _take_any(self, output: torch.Tensor, tag: int) -> int | None:
+        """Receive the next message of a rank whose message has come. Returns that rank."""
+
+        def program(src: int, comm: Members, _: list[torch.Tensor]) -> Tensors:
+            if (part := operations.take_arrived(comm, "send", src, output)) is not None:
+                came.append(part)
+            return []
+
+        came: list[torch.Tensor] = []
+        for src in (rank for rank in range(self.size()) if rank != self.rank()):
+            series = _messages(src, self.rank(), tag)
+            with self._lock:
+                self._new_work(series, functools.partial(program, src), [], []).wait()
+                if not came:  # so the next receive from there has this number again
+                    self._counts[series] -= 1
+                    continue
+            output.data.copy_(came[0].view(output.shape))
+            return src
+        return None
+
     def _message(
         self, src: int, dst: int, tag: int, program: Program, inputs: Tensors, outputs: Tensors
     ) -> Work:
@@ -332,7 +366,7 @@ class WireGroup(dist.ProcessGroup):
         if src == dst or not (0 <= src < self.size() and 0 <= dst < self.size()):
             raise InputError(f"a message from rank {src} to rank {dst} of {self.size()} ranks")
         with self._lock:
-            return self._new_work(f"{src} to {dst}, tag {tag}, message", program, inputs, outputs)
+            return self._new_work(_messages(src, dst, tag), program, inputs, outputs)
 
     # What torch asks of a group. Without these it would ask the backend, and find none.
 
@@ -385,6 +419,11 @@ def _refusal(what: str) -> Callable[..., NoReturn]:
 
 for _method, _what in _REFUSED.items():
     setattr(WireGroup, _method, _refusal(_what))
+
+
+def _messages(src: int, dst: int, tag: int) -> str:
+    """The name of a series of messages."""
+    return f"{src} to {dst}, tag {tag}, message"
 
 
 def _listed(tensors: Any) -> list[Any]:

@@ -64,6 +64,10 @@ class Members(Among):
             refuse(tag, self.rank_in_run(src))
         return packet
 
+    def poll(self, src: int, tag: str) -> Packet | None:
+        """The next packet of a member, or None if none has come. Doesn't block."""
+        return cast(SocketComm, self._comm).poll(self._ranks[src], tag)
+
     def among_survivors(self, program: Callable[[Members], Result]) -> Result:
         """Run an exchange among the living members, of a group that `goes_on`. Blocks."""
 

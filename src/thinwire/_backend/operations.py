@@ -92,6 +92,12 @@ def collect_from_all(
     return comm.among_survivors(collect_among)
 
 
+def take_arrived(comm: Members, tag: str, rank: int, like: torch.Tensor) -> torch.Tensor | None:
+    """What `exchange` would receive from another rank; None if it hasn't come. Doesn't block."""
+    packet = comm.poll(rank, tag)
+    return None if packet is None else _unpacked(comm, tag, rank, like, packet)
+
+
 def _packet(flat: torch.Tensor) -> Packet:
     return Packet.of(_sendable(flat), kind="dense")
 
@@ -100,8 +106,12 @@ def _receive(
     comm: Members, tag: str, rank: int, like: torch.Tensor, own: Packet | None
 ) -> torch.Tensor | None:
     packet = own if rank == comm.rank else comm.packet_of(rank, tag)
-    if packet is None:
-        return None
+    return None if packet is None else _unpacked(comm, tag, rank, like, packet)
+
+
+def _unpacked(
+    comm: Members, tag: str, rank: int, like: torch.Tensor, packet: Packet
+) -> torch.Tensor:
     [flat] = packet.buffers
     if flat.nbytes != like.nbytes or flat.dtype != _sent_dtype(like.dtype):
         raise InputError(

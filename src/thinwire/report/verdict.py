@@ -316,7 +316,7 @@ def _note_remarks(record: Record) -> list[str]:
     notes: dict[str, list[tuple[str, str]]] = {}
     for run in record.runs:
         for note in run.notes:
-            if note.text.startswith(_WARNING):
+            if note.mark or note.text.startswith(_WARNING):
                 continue
             alike = re.sub(r"\d+(\.\d+)?", "#", note.text)
             where = f"{run.start.label} seed {run.start.seed}"

@@ -147,6 +147,9 @@ class Sink(ABC):
     def note(self, text: str) -> None:  # noqa: B027 - only rank 0 has a record
         """Add a remark to the record."""
 
+    def mark(self, text: str, ago: float) -> None:  # noqa: B027
+        """Mark an event of so many seconds ago in the report's curves. From another thread."""
+
     @abstractmethod
     def end(
         self, steps: int, own_steps: int, samples: int, outcome: str = "",
@@ -239,6 +242,7 @@ class Journal:
     def __init__(self, sink: Sink, size: int, every: int, progress: Reporting | None = None):
         self._sink, self._progress = sink, progress
         self.served = sink.served
+        self.mark = sink.mark
         self._size = size
         self._every = every
         self.steps = 0

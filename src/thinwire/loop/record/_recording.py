@@ -31,7 +31,7 @@ from thinwire.loop.core._control import Control
 from thinwire.loop.launch import current_launch
 from thinwire.loop.record._journal import Asked, Sink, Training, method_name
 from thinwire.methods import Method
-from thinwire.report import Line, Recorder, Run, RunView
+from thinwire.report import Line, Note, Recorder, Run, RunView
 from thinwire.report.heading import header
 from thinwire.report.recorder import part_name
 from thinwire.report.words import size_words, time_words
@@ -318,6 +318,10 @@ class RootSink(RankSink):
     def note(self, text: str) -> None:
         """See `Sink`."""
         self._record.note(self._time(), text)
+
+    def mark(self, text: str, ago: float) -> None:
+        """See `Sink`."""
+        self._record.write(Note(run=self._run.run, time=self._time() - ago, text=text, mark=text))
 
     def _chart(self, step: int, values: dict[str, float]) -> None:
         if self._events is not None:

@@ -219,6 +219,9 @@ class GoingOn:
             if is_due and not loss.is_told:
                 loss.is_told = True
                 tell(f"the run goes on without {loss}. {loss.outlook}")
+                if self._journal is not None:
+                    who = loss.name or f"rank {loss.ranks[0]}"
+                    self._journal.mark(f"{who} lost", time.monotonic() - loss.time)
         are_told = all(loss.is_told for loss in self._losses)
         if self._has_estimated and are_told and not self._has_told_of_estimates:
             self._has_told_of_estimates = True
