@@ -14,6 +14,7 @@ import doctest
 import importlib.util
 import os
 import re
+import runpy
 import shlex
 import subprocess
 import sys
@@ -37,7 +38,7 @@ BLOCK = re.compile(
     r"^```(?P<kind>\w+)\n(?P<text>.*?)^```$",
     re.MULTILINE | re.DOTALL,
 )
-REFERENCES = ("api", "commands", "settings", "torch")
+REFERENCES = ("api", "commands", "settings")
 IMAGE_LIMIT = 300_000
 FLAGS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
 BIN = Path(sys.executable).parent
@@ -247,11 +248,15 @@ def test_the_pages_that_the_code_names_exist():
     assert [page for page in named if not (HOUSE / page).exists()] == []
 
 
-def test_every_page_is_in_the_index():
-    index = (DOCS / "index.md").read_text()
-    for page in PAGES:
-        if DOCS in page.parents and page.name != "index.md":
-            assert f"({page.relative_to(DOCS).as_posix()})" in index, name_of(page)
+def test_every_page_is_once_in_the_index_or_on_a_subjects_landing_page():
+    entries = [
+        x
+        for section in runpy.run_path(str(HOUSE / "tools/website.py"))["menu"]()
+        for x in section.values()
+    ]
+    listed = [page for x in entries for page in ([x] if isinstance(x, str) else x)]
+    assert sorted(listed) == sorted([*map(name_of, PAGES), "tests/cuda_standin/README.md"])
+    assert len(entries[2]) <= 11  # the pages to start from
 
 
 def test_every_reproduction_has_a_verdict():
@@ -262,7 +267,7 @@ def test_every_reproduction_has_a_verdict():
     assert re.findall(r"^\| \[?`([\w-]+)`", verdicts, flags=re.MULTILINE) == list(REPRODUCTIONS)
 
 
-@pytest.mark.parametrize("page", ["design.md", "design_share.md"])
+@pytest.mark.parametrize("page", ["design.md", "internals/design_share.md"])
 def test_the_design_names_real_files(page: str):
     files = re.findall(r"`(\w+/[\w/]+\.py)`", (DOCS / page).read_text())
     assert files
@@ -295,6 +300,7 @@ def test_commands_on_the_pages_exist_and_every_one_is_shown():
         ("generate", "methods_page", "reference/methods.md"),
         ("generate", "readme_page", "../README.md"),
         *(("references", f"{x}_page", f"reference/{x}.md") for x in REFERENCES),
+        ("references", "torch_page", "internals/torch.md"),
         ("support", "support_page", "reference/support.md"),
         ("layers", "picture", "images/layers.svg"),
         ("concepts", "picture", "images/concepts.svg"),

@@ -277,3 +277,4 @@ def _texts() -> Iterator[Path]:
     for folder, pattern in (("src", "*.py"), ("docs", "*.md"), ("benchmarks", "*.py")):
         yield from (HOUSE / folder).rglob(pattern)
     yield from HOUSE.glob("*.md")
+    yield from (HOUSE / "benchmarks").rglob("*.md")

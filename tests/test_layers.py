@@ -166,7 +166,7 @@ def test_the_design_shows_the_groups_highest_first():
 def test_the_design_of_share_has_every_state_of_the_scheduler():
     source = (ROOT / "share/_pool/scheduler.py").read_text()
     states = re.findall(r'^    ([A-Z_]+) = "', source, re.M)
-    page = (SRC.parent / "docs/design_share.md").read_text()
+    page = (SRC.parent / "docs/internals/design_share.md").read_text()
     table = page.partition("| state | the step |")[2].partition("\n\n")[0]
     assert "SHARED" in states
     assert set(re.findall(r"`([A-Z_]+)`", table)) == set(states)

@@ -50,7 +50,7 @@ def test_every_published_system_has_a_command_that_test_papers_runs():
 
 def test_the_accuracy_on_skin_is_that_of_the_results():
     accuracy = re.search(r"([\d.]+) % balanced accuracy", README)[1]
-    results = (HOUSE / "docs/results/images.md").read_text("utf-8")
+    results = (HOUSE / "benchmarks/images/images.md").read_text("utf-8")
     assert f"| default, with hidden layers | {accuracy} (" in results
 
 

@@ -263,7 +263,7 @@ def torch_page() -> str:
     importlib.import_module("thinwire.hosts._share.quiet")
     importlib.import_module("thinwire.hosts._share.overlay")
     start, end = "<!-- patches: written by tools/references.py -->", "<!-- end of patches -->"
-    before, _, rest = (FOLDER / "torch.md").read_text().partition(start)
+    before, _, rest = (FOLDER / "../internals/torch.md").read_text().partition(start)
     missing = {"raise": "an error", "warn": "a warning", "skip": "nothing to change"}
     lines = []
     # A joiner's modules add their situations in whichever order they are imported.
@@ -298,7 +298,7 @@ PAGES = {
     "api.md": api_page,
     "commands.md": commands_page,
     "settings.md": settings_page,
-    "torch.md": torch_page,
+    "../internals/torch.md": torch_page,
 }
 
 if __name__ == "__main__":

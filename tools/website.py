@@ -20,7 +20,7 @@ HOUSE = Path(__file__).parents[1]
 BUILD = HOUSE / "build"
 SOURCE = BUILD / "site-source"
 
-SEARCH_WEIGHTS = {"guides": 3, "tutorials": 3, "decisions": 0.3}
+SEARCH_WEIGHTS = {"guides": 3, "tutorials": 3, "internals/decisions": 0.3}
 """By folder: a search finds the guide to a subject before a table that mentions it."""
 
 _GITHUB_SLUGS = "!!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}"
@@ -51,22 +51,24 @@ def copy_pages() -> None:
 
 
 def menu() -> list[Any]:
-    """A section for each heading after the index's table, with the pages that it links to first.
+    """The index's first pages, and a section for each further subject, from its landing page.
 
-    The menu shows the pages' titles, because the index's links are parts of sentences.
+    The menu shows the pages' titles, because the links are parts of sentences.
     """
-    found: list[Any] = [{"Home": "README.md"}, {"Contents": "docs/index.md"}]
-    seen = {"README.md"}
-    for section in (HOUSE / "docs/index.md").read_text().split("\n## ")[2:]:
-        title, _, text = section.partition("\n")
-        pages = []
-        for target in re.findall(r"\]\(([^)#]+\.md)\)", text):
-            path = (HOUSE / "docs" / target).resolve().relative_to(HOUSE).as_posix()
-            if path not in seen:
-                seen.add(path)
-                pages.append(path)
-        found.append({title: pages})
+    index = "docs/index.md"
+    found: list[Any] = [{"Home": "README.md"}, {"Contents": index}]
+    found.append({"Start here": list(_linked(index, "Start here"))})
+    for page, title in _linked(index, "Further subjects").items():
+        found.append({title: [page, *_linked(page, "More on this subject")]})
     return found
+
+
+def _linked(page: str, heading: str) -> dict[str, str]:
+    """The pages to which one section links, each with the link's words."""
+    text = (HOUSE / page).read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    links = re.findall(r"\[([^]]*)\]\(([^)#]+\.md)\)", text)
+    folder = (HOUSE / page).parent
+    return {(folder / x).resolve().relative_to(HOUSE).as_posix(): words for words, x in links}
 
 
 def build() -> int:

@@ -1,4 +1,4 @@
-"""The figures of docs/results/privacy.md, on the features that `skin train` uses.
+"""The figures of benchmarks/images/privacy.md, on the features that `skin train` uses.
 
 python benchmarks/images/privacy.py ISIC_2017 [--ensemble default] [--epsilon 3]
 

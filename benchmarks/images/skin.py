@@ -1,4 +1,4 @@
-"""The figures of docs/results/images.md that `thinwire skin train` doesn't print.
+"""The figures of benchmarks/images/images.md that `thinwire skin train` doesn't print.
 
 python benchmarks/images/skin.py clinics ISIC_2017 OUT   five clinics, by the camera's image width
 python benchmarks/images/skin.py predict MODEL FOLDER…   warnings and speed on one core

@@ -3,7 +3,7 @@
     python benchmarks/public_ddp/unequal_batches.py run --clones CLONES --logs LOGS
     python benchmarks/public_ddp/unequal_batches.py table
 
-CLONES holds the repositories that docs/results/unequal_batches.md names, each in a folder of its
+CLONES holds the repositories that unequal_batches.md names, each in a folder of its
 name. That page describes the setting. Packages that the programs need go into CLONES/site:
 
     pip install --target CLONES/site --no-deps hydra-core omegaconf antlr4-python3-runtime==4.9.3 \\
@@ -39,7 +39,7 @@ from public_ddp._programs import COMMITS, EPOCHS, PROGRAMS
 from public_ddp._runs import SLEEP, RunError, Setup, clone_of, has_commit, measure
 from public_ddp._table import SIDES, filled, is_complete, table
 
-PAGE = ROOT / "docs/results/unequal_batches.md"
+PAGE = ROOT / "benchmarks/public_ddp/unequal_batches.md"
 RESULTS = ROOT / "benchmarks/results"
 STORED = "unequal_batches.jsonl"
 EPOCH_STEPS = 50

@@ -43,7 +43,7 @@ def pages(search: Search) -> dict[Path, str]:
     tables = {
         DOCS.parent / "README.md": f"{_speed_ups(real)}\n\n{excerpt}",
         DOCS / "guides/methods.md": _overview(simulated, real, ROWS, places),
-        DOCS / "results/time_to_loss.md": _details(search, simulated, real),
+        Path(__file__).resolve().with_name("time_to_loss.md"): _details(search, simulated, real),
     }
     texts = {}
     for page, table in tables.items():

@@ -6,7 +6,7 @@
     python benchmarks/published/time_to_loss.py try SGD/uneven/ashl    # both ways; stores nothing
 
 A cell is OPTIMIZER/COLUMN/METHOD, and patterns such as '*/uneven/a*' select several. A METHOD such
-as lags+parts runs with `--parts auto`. docs/results/time_to_loss.md describes the trainings, the
+as lags+parts runs with `--parts auto`. time_to_loss.md describes the trainings, the
 hosts and the clock. Finished runs are kept in benchmarks/results/time_to_loss.jsonl with their
 commit, and a command that was stopped goes on from there.
 

@@ -2,7 +2,7 @@
 
     python benchmarks/sharing/public_cases.py CLONES SCRIPTS --text book.txt --cifar cifar10.npz
 
-CLONES holds the repositories that docs/results/share_scripts.md names, karpathy/minGPT and
+CLONES holds the repositories that benchmarks/sharing/share_scripts.md names, karpathy/minGPT and
 huggingface/evaluate, each in a folder of its name. This fills SCRIPTS/time with runs of about a
 minute, SCRIPTS/long with runs of about nine, and SCRIPTS/loss. It makes models and data small, by
 flags where a script has them, and else by the edits below. An edit that finds nothing to change is

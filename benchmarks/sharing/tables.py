@@ -1,4 +1,4 @@
-"""Writes the tables of timed trainings into docs/results, from the stored rounds.
+"""Writes the tables of timed trainings into the pages beside it, from the stored rounds.
 
     python benchmarks/sharing/tables.py
 
@@ -263,7 +263,7 @@ def filled(page: str) -> str:
 
 def pages() -> dict[Path, str]:
     """The whole text of each results page."""
-    paths = (ROOT / "docs/results" / name for name in PAGES)
+    paths = (ROOT / "benchmarks/sharing" / name for name in PAGES)
     return {path: filled(path.read_text("utf-8")) for path in paths}
 
 

@@ -5,7 +5,7 @@
     python benchmarks/splitting/split.py example TEXT    2 minutes: an adapter, whole and split
     python benchmarks/splitting/split.py quality TEXT    20 minutes: loss with 4 bits; it resumes
 
-All but `quality` need root, for network namespaces. Each prints its table of docs/results/split.md.
+All but `quality` need root, for network namespaces. Each prints its table of split.md.
 `plan` and `simulate` get what a batch takes on each host alone, and nothing of the split runs.
 
 `make bench` leaves this script out: it needs arguments.

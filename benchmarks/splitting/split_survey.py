@@ -5,7 +5,7 @@
 
 No weights are needed. For each full-size config, the script builds the miniature, proves a cut in
 the middle, saves the miniature, loads its two stages as a run does, and compares their loss with
-that of the whole model. It prints the table of refused models of docs/results/split.md, and exits
+that of the whole model. It prints the table of refused models of split.md, and exits
 with 1 if a model crashes, is wrong, or takes 1 GB.
 
 `make bench` runs this script.

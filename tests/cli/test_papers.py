@@ -20,7 +20,7 @@ from thinwire.wire.store import host_store
 
 DOCS = Path(__file__).parents[2] / "docs"
 ENTRIES = dict(re.findall(r"^## (.*)\n((?:(?!## ).*\n)+)", (DOCS / "papers.md").read_text(), re.M))
-del ENTRIES["Running the commands"]
+del ENTRIES["Running the commands"], ENTRIES["More on this subject"]
 BLOCKS = {name: re.findall(r"```\w+\n(.*)\n```", text) for name, text in ENTRIES.items()}
 COMPARING = ("thinwire compare", "thinwire reproduce")
 COMPARISONS = {name: x for name, lines in BLOCKS.items() for x in lines if x.startswith(COMPARING)}

@@ -3,7 +3,7 @@
 One source for the virtual clock (`compress/cost.py`) and the closed forms (`planner/predict.py`,
 which loads no torch). The figures are times of our CPU kernels over the rate at which the same
 machine reads memory, so most are far above one: sorting and scattering are slower than reading.
-`benchmarks/overheads/selection.py` measures the selection; docs/reference/plan_model.md has the
+`benchmarks/overheads/selection.py` measures the selection; docs/internals/plan_model.md has the
 sources.
 """
 

@@ -1,4 +1,4 @@
-"""The private names of torch that thinwire uses; see docs/reference/torch.md.
+"""The private names of torch that thinwire uses; see docs/internals/torch.md.
 
 torch may rename any of them. This module then still imports. Public functions stand in where they
 can; otherwise one feature is lost, with a warning or an error when it is first needed. `share` asks

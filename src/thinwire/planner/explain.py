@@ -262,7 +262,8 @@ def _how_exact(plan: Plan, row: Prediction, cluster: Cluster) -> Iterator[str]:
     text += format_time(row.step_if(machines=_OFF))
     if plan.measured_links and row.bytes_per_step:
         text += f"; with links that much slower, {format_time(row.step_if(links=_OFF))}"
-    yield f"{text}. In the repository, docs/results/fidelity.md has errors on measured clusters."
+    page = "benchmarks/simulation/fidelity.md"
+    yield f"{text}. In the repository, {page} has errors on measured clusters."
     if row.step_time < 0.005:
         yield (
             "Steps of a few milliseconds have taken up to twice as long as predicted, and up to "

@@ -1,4 +1,4 @@
-"""A plan's row, and its formulas for the classic methods (docs/reference/plan_model.md).
+"""A plan's row, and its formulas for the classic methods (docs/internals/plan_model.md).
 
 Rates are taken as the cluster states them. Times and bytes are per step of one batch: a method
 that exchanges every n-th step shows the n-th part of its exchange.

@@ -132,7 +132,8 @@ class FedCVPaper:
         lines = [line for e, data in (found or {_DIGITS: None}).items() for line in _lines(e, data)]
         costs = sorted(_costs(), key=lambda line: line.section, reverse=True)
         absent = (
-            f"Not run: {missing}. Give --data FOLDER that holds them; see docs/results/images.md."
+            f"Not run: {missing}. Give --data FOLDER that holds them; "
+            "see benchmarks/images/images.md."
         )
         notes = [*_NOTES, absent] if missing else _NOTES
         judged = [line.section for line in lines if line.judged and "IID - non-IID" in line.name]

@@ -1,7 +1,8 @@
 """`thinwire share`: one script is in charge, and joiners only compute gradients for it.
 
 The launchers are in `hosts`. Nothing here imports torch or a framework before the script does.
-docs/design_share.md follows one step through these parts. Each line imports only those above it.
+docs/internals/design_share.md follows one step through these parts.
+Each line imports only those above it.
 
     _settings _errors _time _kernels            options, errors, and the clock
     _record _report                             the summary, share.json and the page

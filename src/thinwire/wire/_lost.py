@@ -8,7 +8,7 @@ has got.
     rank 2 ── message for all ──► rank 0 ── rank 2's message ──► rank 1
            ── (connection ends) ─►       ── "rank 2 is lost" ──►
 
-`_survivors.py` builds exchanges on that. docs/decisions/0013-lost-joiners.md says why.
+`_survivors.py` builds exchanges on that. docs/internals/decisions/0013-lost-joiners.md says why.
 """
 
 from __future__ import annotations

@@ -6,7 +6,8 @@
 
 `connect` finds the other processes through the environment that torchrun sets; without one it is
 alone, at size 1. Leaving the `with` block says goodbye; leaving it by an exception tells the others
-which rank failed and how. Why plain TCP and no messaging library: docs/decisions/0002-real-wire.md.
+which rank failed and how. Why plain TCP and no messaging library:
+docs/internals/decisions/0002-real-wire.md.
 """
 
 from __future__ import annotations
