@@ -87,7 +87,7 @@ def fail_if_due(steps=[]):
     if rank == 1 and len(steps) == 30 and habit == "sleep":
         os.kill(os.getppid(), signal.SIGSTOP)
         os.kill(os.getpid(), signal.SIGSTOP)
-    if rank == 1 and len(steps) == 12 and habit != "sleep":
+    if rank == 1 and len(steps) == 12 and habit in ("exit", "gather"):
         os._exit(9)
 
 samples = 0
@@ -104,6 +104,11 @@ for x in DataLoader(data, 4, sampler=DistributedSampler(data)):
 print("samples", samples)
 if habit == "gather":
     dist.all_gather([torch.empty(4, 16), torch.empty(4, 16)], torch.ones(4, 16))
+if habit == "late":
+    import thinwire
+    thinwire.finish()  # as a Trainer does before its last evaluation
+    assert rank == 0
+    dist.barrier()
 torch.save(model.module.state_dict(), "model.pt")
 """
 
@@ -115,6 +120,12 @@ def test_ashl_trains_to_the_end_and_saves_without_its_only_joiner(pc):
     assert (weight - torch.eye(16).roll(1, 0)).abs().max() < 0.1
     assert int(re.search(r"samples (\d+)", first.output)[1]) > 650
     assert not list(first.folder.glob("rescued-*"))
+
+
+def test_a_joiners_error_after_the_training_keeps_nobody_from_saving(pc):
+    first, _ = start(pc, TWO_HOSTS, "--method", "adsp", "train.py", "late", hosts=2)
+    first.ends_with(0, "The training is over, so no samples were left out")
+    assert (first.folder / "model.pt").exists()
 
 
 def test_a_gather_of_predictions_ends_the_run_with_the_rescue(pc):
