@@ -242,7 +242,6 @@ class Journal:
     def __init__(self, sink: Sink, size: int, every: int, progress: Reporting | None = None):
         self._sink, self._progress = sink, progress
         self.served = sink.served
-        self.mark = sink.mark
         self._size = size
         self._every = every
         self.steps = 0
@@ -287,6 +286,10 @@ class Journal:
         self._sink.note(text)
         if self._progress is not None:
             self._progress.note(text)
+
+    def mark(self, text: str, ago: float) -> None:
+        """See `Sink`."""
+        self._sink.mark(text, ago)
 
     def aside(self) -> contextlib.AbstractContextManager[None]:
         """See `Loop.aside`."""
