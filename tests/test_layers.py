@@ -53,6 +53,7 @@ RESERVED = {
         "wire/backend_choice.py",
         "_backend/group.py",
         "_backend/work.py",
+        "_backend/any_source.py",
         "_backend/frameworks.py",
         "wire/rendezvous.py",
         "wire/store.py",
