@@ -34,6 +34,7 @@ def script(step, before="", after=""):
 
 
 HARMLESS = [
+    script("due, phase = time.time(), i % 2\nwait_until(due)\nif phase: optimizer.step()"),
     script("if i % 9 == 0: print(i, loss.item()); total = 0\ntotal += score(x)"),
     script("if (i + 1) % 4 == 0: scaler.step(optimizer); optimizer.zero_grad(); clip(model)"),
     script("if (i + 1) % 4 == 0 or i + 1 == len(loader): optimizer.step()  # own"),
@@ -84,6 +85,8 @@ TELLING = [
     script("scheduler.step(); groups[0]['lr'] /= 100  # tells"),
     script("scheduler.step(epoch + i / len(loader))  # tells"),
     script("meter.update(loss)", METER, "save(meter.count)  # tells"),
+    script("a, b = 1, i\ng(a)\ng(b)  # tells"),
+    script("n, total = n + 1, total + loss", after="save(n)  # tells"),
     script(
         "g(x)", "class Net:\n def forward(self, x):\n  self.n += 1\n  return x / self.n  # tells"
     ),

@@ -97,10 +97,24 @@ def counters_in(
     sources: Mapping[str, str], places: Sequence[tuple[str, int]], names: Names
 ) -> Counters:
     """Follow the counts of the loops that begin in these files and lines."""
-    trees = {file: _parsed(source) for file, source in sources.items()}
+    trees = {file: _Unpaired().visit(_parsed(source)) for file, source in sources.items()}
     found = (_loops_around(trees[file], line)[-1:] for file, line in places)
     loops = [loop for inner in found for loop in inner if isinstance(loop, ast.For)]
     return Counters(Code(trees, loops, names))
+
+
+class _Unpaired(ast.NodeTransformer):
+    """Turns `a, b = c, d` into two assignments, so that each name gets only its own value."""
+
+    def visit_Assign(self, node: ast.Assign) -> ast.AST | list[ast.AST]:
+        target, value = node.targets[0], node.value
+        if node.targets[1:] or not (isinstance(target, ast.Tuple) and isinstance(value, ast.Tuple)):
+            return node
+        has_star = any(isinstance(x, ast.Starred) for x in (*target.elts, *value.elts))
+        if has_star or len(target.elts) != len(value.elts) or not value.elts:
+            return node
+        pairs = zip(target.elts, value.elts, strict=True)
+        return [ast.copy_location(ast.Assign([name], part), node) for name, part in pairs]
 
 
 def _names(around: Surroundings, loader: Any) -> Names:

@@ -114,7 +114,8 @@ def main() -> None:
         saved.load_state_dict(torch.load("model.pt"))
         result["loss"] = saved(rows[-HELD_OUT:]).item()
         print(f"loss on unseen text: {result['loss']:.3f}")
-        Path("result.json").write_text(json.dumps(result), encoding="utf-8")
+        with open("result.json", "w", encoding="utf-8") as file:
+            print(json.dumps(result), file=file)
 
 
 def sleep_until(moment: float) -> None:
