@@ -77,7 +77,10 @@ class Case:
 
     def words(self, folder: Path) -> list[str]:
         """What follows `thinwire run --hosts 3`, for ranks that write into a folder."""
-        return ["--method", self.method, "train.py", json.dumps(asdict(self)), str(folder)]
+        # The script times its fault by a count of steps, which would keep the steps equal.
+        on_demand = self.script == "ddp" and self.method in ("ashl", "adsp")
+        method = f"{self.method}:pace=speed" if on_demand else self.method
+        return ["--method", method, "train.py", json.dumps(asdict(self)), str(folder)]
 
 
 def seeded_case(seed: int) -> Case:
