@@ -445,7 +445,9 @@ def test_a_loop_that_allows_no_batches_on_demand_gets_unequal_ones(method):
 
 
 @pytest.mark.parametrize(("method", "size"), [("ashl", {16}), ("auto", {16, 24, 8})])
-def test_ashl_prefers_batches_on_demand_and_auto_unequal_ones(method, size):
+def test_ashl_prefers_batches_on_demand_and_auto_unequal_ones(method, size, monkeypatch):
+    # The check would take this whole file for the script, and the sizes for a count that it keeps.
+    monkeypatch.setattr("thinwire.loop.dealing._source.LoopCheck._read", lambda *_: "")
     with unequal() as run, (loaders := DealtLoaders()).undo:
         model, optimizer = wrapped(run)
         loader, sizes = loader_of(Rows(960)), []

@@ -309,7 +309,9 @@ def test_every_host_says_how_it_goes_and_whether_it_helped(tmp_path, flags, labe
     (run,) = read_record(tmp_path / "out").runs
     assert (run.start.label, run.start.nodes, run.end.samples) == (label, ["a", "b"], 184)
     assert re.match(r"2 hosts trained on \S+ samples a second .* of [ab] alone", run.end.outcome)
-    assert html.escape(run.end.outcome) in (tmp_path / "out/report.html").read_text()
+    page = (tmp_path / "out/report.html").read_text()
+    speed, gain, rest = re.match(r"2 hosts (.*?): (.*? alone.) (.*)", run.end.outcome).groups()
+    assert f">2 hosts gave {gain}</h1><p>They {speed}. {html.escape(rest)}" in page
     for rank, where in enumerate(["Report: out/report.html", "The report is on a, in "]):
         lines = (tmp_path / f"log-{rank}").read_text()
         assert "a and b have met; the link carries about" in lines
