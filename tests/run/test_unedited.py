@@ -316,7 +316,7 @@ def test_every_host_says_how_it_goes_and_whether_it_helped(tmp_path, flags, labe
         lines = (tmp_path / f"log-{rank}").read_text()
         assert "a and b have met; the link carries about" in lines
         assert f"t.py trains with {label.replace(':', ' ')} on 2 ranks" in lines
-        assert re.search(rf"step 2; .*{'ab'[rank]} does [\d.]+ % and waits", lines)
+        assert re.search(rf"step 2(, loss [\d.]+)?; .*{'ab'[rank]} does [\d.]+ % and waits", lines)
         assert ("auto chose" in lines) == (label == "auto")
         assert lines.splitlines()[-1].startswith(f"thinwire: {run.end.outcome} {where}")
 
