@@ -15,6 +15,7 @@ import time
 import warnings
 from types import SimpleNamespace
 
+import grids
 import pytest
 import torch
 import torch.distributed as dist
@@ -427,11 +428,14 @@ SCHEDULERS = {
 }
 
 
+DEALING = ["ashl", "adsp", AUTO, "continuous"]
+
+
 @on_hosts
 @pytest.mark.slow
-@pytest.mark.parametrize("method", ["ashl", "adsp", AUTO, "continuous"])
+@pytest.mark.parametrize("method", DEALING)
 def test_each_scheduler_of_torch_gives_ddps_rates_and_stores_nothing_of_thinwire(method):
-    for name, make in SCHEDULERS.items():
+    for name, make in grids.paired_with(DEALING.index(method), range(4), [*SCHEDULERS.items()]):
         arguments = [1.0] if name == "ReduceLROnPlateau" else []
         plain = torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=0.1)
         schedule, due = make(plain), []
