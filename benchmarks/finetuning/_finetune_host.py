@@ -119,14 +119,14 @@ class EvaluateAfterRounds(TrainerCallback):
             control.should_evaluate, self.due = True, step + self.between
 
 
-def slow_down(model: torch.nn.Module, times: float, also_evaluating: bool = False) -> None:
+def slow_down(model: torch.nn.Module, times: float) -> None:
     """Make this host so many times slower in training, for every way alike. It sleeps in proportion
     to its processor time: before and after the forward pass, and after each layer's gradient."""
     owed, used = 0.0, time.thread_time()
 
     def sleep(*_: Any) -> None:
         nonlocal owed, used
-        owed += (times - 1) * (time.thread_time() - used) * (model.training or also_evaluating)
+        owed += (times - 1) * (time.thread_time() - used) * model.training
         if owed > 1e-3:
             began = time.perf_counter()
             time.sleep(owed)

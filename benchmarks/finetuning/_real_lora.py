@@ -1,0 +1,64 @@
+"""LoRA on distilgpt2, with the settings of examples/finetune_lora.py and nothing of thinwire's.
+
+This is a user's script for real_models.py. Each rank writes when it began its batches, and rank 0
+adds the saved adapter's loss on held-out text.
+"""
+
+import argparse
+import json
+import time
+from pathlib import Path
+
+import torch
+from peft import AutoPeftModelForCausalLM, LoraConfig, get_peft_model
+from transformers import AutoModelForCausalLM, AutoTokenizer, Trainer, TrainingArguments, set_seed
+
+MODEL, LENGTH = "distilbert/distilgpt2", 64
+
+parser = argparse.ArgumentParser()
+parser.add_argument("data", type=Path, help="a text file; its last tenth is held out")
+parser.add_argument("--out", type=Path, required=True)
+parser.add_argument("--steps", type=int, required=True)
+parser.add_argument("--batch", type=int, required=True)
+parser.add_argument("--held-out", type=int, default=0, help="samples to evaluate on")
+parser.add_argument("--seed", type=int, default=0)
+options = parser.parse_args()
+
+tokens = AutoTokenizer.from_pretrained(MODEL)(options.data.read_text("utf-8"), verbose=False)
+rows = torch.tensor(tokens["input_ids"]).unfold(0, LENGTH, LENGTH)
+tenth = len(rows) // 10
+
+set_seed(options.seed)
+adapters = LoraConfig(task_type="CAUSAL_LM", r=8, lora_alpha=16, target_modules="all-linear")
+model = get_peft_model(AutoModelForCausalLM.from_pretrained(MODEL), adapters)
+batches: list[tuple[float, int]] = []
+model.get_input_embeddings().register_forward_pre_hook(
+    lambda _, inputs: batches.append((time.monotonic(), len(inputs[0])))
+)
+
+args = TrainingArguments(
+    "adapter",
+    max_steps=options.steps,
+    per_device_train_batch_size=options.batch,
+    learning_rate=1e-3,
+    lr_scheduler_type="constant",
+    logging_steps=20,
+    save_strategy="no",
+    ddp_find_unused_parameters=False,
+    seed=options.seed,
+    use_cpu=True,
+    disable_tqdm=True,
+)
+data = [{"input_ids": row, "labels": row} for row in rows[:-tenth]]
+trainer = Trainer(model, args, train_dataset=data)
+print("training begins", flush=True)
+trainer.train()
+trainer.save_model()
+result = {"batches": batches, "end": time.monotonic()}
+
+if args.process_index == 0 and options.held_out:
+    saved = AutoPeftModelForCausalLM.from_pretrained("adapter").eval()
+    held_out = rows[-tenth :: tenth // options.held_out][: options.held_out].split(4)
+    with torch.no_grad():
+        result["loss"] = sum(saved(x, labels=x).loss.item() for x in held_out) / len(held_out)
+options.out.joinpath(f"{args.process_index}.json").write_text(json.dumps(result))

@@ -1,0 +1,179 @@
+"""`thinwire run` with its defaults on real models: two hosts, a slow link, and no sleeps.
+
+    pip install torchft==0.2.0 opentelemetry-sdk==1.39.0
+    sudo python benchmarks/finetuning/real_models.py --text TEXT --cifar PLACE      about an hour
+    python benchmarks/finetuning/real_models.py                     only writes the tables
+
+An unedited script trains LoRA on distilgpt2, and another one ResNet-18 on CIFAR-10. They run on
+the faster host alone, under DDP, under `thinwire run --hosts 2`, and LoRA also under torchft's
+streaming DiLoCo. Runs in --out are not repeated. real_models.md has the method and the results.
+
+`make bench` leaves this script out: it needs arguments.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+import sys
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from common._stored_rows import Row, StoredRows
+from common.netns import why_not
+from finetuning._real_runs import Run, make
+from finetuning._real_tables import Contest, details, overview
+from finetuning.finetune import FAST
+
+RESULTS = Path(__file__).resolve().parents[1] / "results/real_models.jsonl"
+PAGE = Path(__file__).resolve().with_name("real_models.md")
+PLACE = re.compile(r"(?s)(?<=<!-- written by real_models.py -->\n).*?(?=<!-- end -->)")
+PERIODS = (100, 40, 20)
+"""Steps of torchft's rounds. It gets the first that ends within 1 % of DDP's loss on seed 0."""
+
+Get = Callable[[Run], Row]
+
+
+class Training(NamedTuple):
+    """A script's settings, and the pairs of hosts and seeds on which it is timed."""
+
+    title: str
+    whole: Run
+    unevens: tuple[bool, ...]
+    seeds: tuple[int, ...]
+    few_steps: int
+    """Of a run that only measures a speed."""
+
+
+LORA = Training(
+    "LoRA on distilgpt2",
+    Run("lora", "", steps=200, batch=1, seed=0, link="20mbit", delay=0.05, held_out=128),
+    unevens=(False, True),
+    seeds=(1, 2),
+    few_steps=24,
+)
+RESNET = Training(
+    "ResNet-18",
+    Run("resnet", "", steps=390, batch=64, seed=0, link="100mbit", held_out=5000),
+    unevens=(True,),
+    seeds=(1,),
+    few_steps=16,
+)
+
+
+def on_a_fast_link(run: Run) -> Run:
+    """For its loss. That of DDP and of torchft doesn't depend on times."""
+    return run._replace(link=FAST, delay=0.0, uneven=False)
+
+
+def torchfts_period(get: Get) -> int:
+    """The longest round costs the least time."""
+    run = on_a_fast_link(LORA.whole)
+    limit = 1.01 * get(run._replace(way="ddp"))["loss"]
+    for period in PERIODS:
+        if get(run._replace(way="torchft", period=period))["loss"] <= limit:
+            break
+    return period
+
+
+def contest(training: Training, seed: int, uneven: bool, get: Get) -> dict[str, Row]:
+    """By way, the results on one pair of hosts. The ways follow each other, since cores drift."""
+    run = training.whole._replace(seed=seed, uneven=uneven)
+    short = run._replace(steps=training.few_steps, held_out=0)
+    found = {"apart": get(short._replace(way="apart", steps=3 * training.few_steps // 2))}
+    found["auto"] = get(run._replace(way="auto"))
+    if training is LORA:
+        found["torchft"] = get(run._replace(way="torchft", period=torchfts_period(get)))
+    # DDP's steps are all alike, so a few of them give its time.
+    timed, whole = get(short._replace(way="ddp")), get(on_a_fast_link(run._replace(way="ddp")))
+    seconds = sum(whole["samples"]) / sum(timed["speeds"])
+    found["ddp"] = whole | {"seconds": seconds, "speeds": timed["speeds"]}
+    found["alone"] = get(on_a_fast_link(run._replace(way="alone", batch=2 * run.batch)))
+    return found
+
+
+def contests(training: Training, get: Get) -> list[Contest]:
+    """One for each pair of hosts."""
+    found: dict[bool, list[dict[str, Row]]] = {uneven: [] for uneven in training.unevens}
+    for seed in training.seeds:
+        for uneven in training.unevens:
+            found[uneven].append(contest(training, seed, uneven, get))
+    hosts = {False: "equal hosts", True: "uneven hosts"}
+    return [Contest(f"{training.title}, {hosts[uneven]}", each) for uneven, each in found.items()]
+
+
+def stored_contests(file: Path = RESULTS) -> list[Contest]:
+    """Those of both trainings. Exits if a run is missing."""
+
+    def get(run: Run) -> Row:
+        result = StoredRows(file).find(run._asdict())
+        return result or sys.exit(f"the tables also need {run}: give --text and --cifar")
+
+    return [*contests(LORA, get), *contests(RESNET, get)]
+
+
+def page(file: Path = RESULTS) -> str:
+    """The text that real_models.md should have."""
+    found = stored_contests(file)
+    before, between, after = PLACE.split(PAGE.read_text("utf-8"))
+    return f"{before}\n{overview(found)}\n\n{between}\n{details(found)}\n\n{after}"
+
+
+def save_images(place: Path, file: Path) -> None:
+    """Decode CIFAR-10 once, for all runs."""
+    import torch
+
+    from thinwire.tasks.data import CIFAR10
+
+    found = CIFAR10.find(place)
+    torch.save([tuple(CIFAR10.read(found, split, None)) for split in ("train", "test")], file)
+
+
+def measure(options: argparse.Namespace, folder: Path) -> None:
+    """Make the runs that --out lacks, for the data that are given."""
+    if reason := why_not():
+        sys.exit(reason)
+    rows, data = StoredRows(options.out), {"lora": options.text, "resnet": folder / "images.pt"}
+
+    def train(run: Run) -> Row:
+        result = make(run, data[run.model], folder / "log")
+        print(run, f"{result['seconds']} s, loss {result.get('loss')}", file=sys.stderr)
+        return result
+
+    def get(run: Run) -> Row:
+        return rows.get(run._asdict(), lambda: train(run))
+
+    if options.text:
+        from transformers import AutoModelForCausalLM, AutoTokenizer
+
+        for kind in (AutoTokenizer, AutoModelForCausalLM):  # the hosts reach no hub
+            kind.from_pretrained("distilbert/distilgpt2")
+        torchfts_period(get)
+        contests(LORA, get)
+    if options.cifar:
+        save_images(options.cifar, data["resnet"])
+        contests(RESNET, get)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+    parser.add_argument("--text", type=Path, help="trains LoRA on this file")
+    parser.add_argument("--cifar", type=Path, help="trains ResNet-18 on this copy of CIFAR-10")
+    parser.add_argument("--out", type=Path, default=RESULTS, help="keeps the runs")
+    options = parser.parse_args()
+    if options.text or options.cifar:
+        with tempfile.TemporaryDirectory() as folder:
+            measure(options, Path(folder))
+    print(details(stored_contests(options.out)))
+    if options.out == RESULTS:
+        PAGE.write_text(page(), "utf-8")
+
+
+if __name__ == "__main__":
+    main()
