@@ -40,6 +40,21 @@ def test_noise_seldom_changes_the_shares():
     assert sum(a != b for a, b in itertools.pairwise(history)) <= 5
 
 
+def test_shares_settle_although_every_second_step_is_longer():
+    """So it is where a method codes on the same processor. A third of a step is fixed."""
+    rule, limits = ShareRule(64, 2, 0.0), Limits(batch=64, least=8, most=[math.inf] * 2)
+    for _ in range(8):
+        times = [32 + rule.sizes[0], 2 * (32 + rule.sizes[1])]
+        rule.follow([Timing(seconds, 1.2 * seconds) for seconds in times], limits)
+    assert rule.sizes == (96, 32)
+
+
+def test_a_rank_that_is_slow_only_now_and_then_keeps_its_share():
+    rule, limits = ShareRule(32, 2, 0.0), Limits(batch=32, least=1, most=[math.inf] * 2)
+    rule.follow([Timing(1.0, 1.0), Timing(1.0, 2.0)], limits)
+    assert rule.sizes == rule.equal
+
+
 def test_a_change_that_noise_has_hidden_is_tried_again():
     rule, limits = ShareRule(32, 2, 0.0), Limits(batch=32, least=1, most=[math.inf] * 2)
     for meeting in range(24):

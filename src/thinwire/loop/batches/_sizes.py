@@ -136,10 +136,10 @@ class ShareRule:
         return sizes
 
     def gain(self, sizes: Sizes, timings: Sequence[Timing]) -> float:
-        """The speed-up that these sizes promise, by the slowest rank's best step. One that is slow
-        only now and then, as on a busy machine, promises none."""
+        """The speed-up that these sizes promise, by the ranks' best steps. A rank that is slow only
+        now and then, as on a busy machine, promises none."""
         now = max(timing.least for timing in timings)
-        expected = self._expected(sizes, timings)
+        expected = self._expected(sizes, [Timing(least, least) for least, _ in timings])
         return now / expected if now - expected >= self._least_saving else 1.0
 
     def follow(self, timings: Sequence[Timing], limits: Limits) -> None:
