@@ -1,11 +1,10 @@
 """`auto` as typed on slow links: its final held-out loss beside DDP's, its time, and its warning.
 
     python benchmarks/choosing/advice.py
-    PYTHONPATH=RELEASE/src python benchmarks/choosing/advice.py    # adds that release's runs
 
 All trainings of a workload see equally many samples, with one learning rate, warm-up and cosine
 decay. The machines are simulated. Finished runs are kept in benchmarks/results/advice.jsonl with
-thinwire's version, and the table compares the time with that of 0.9.0.
+thinwire's version.
 
 The rule was chosen on seeds 0 and 1 of the first six workloads. The last two had no part in it.
 
@@ -35,7 +34,6 @@ from thinwire.run.experiment import resolve_auto, run_virtual
 
 RESULTS = Path(__file__).resolve().parents[1] / "results/advice.jsonl"
 NEAR = 2.0
-EARLIER = "0.9.0"
 EXCHANGES = (20, 80)
 SEEDS = (3, 4)
 TITLES = {
@@ -75,44 +73,30 @@ def case(rows: StoredRows, workload: str, exchange: int, seed: int) -> Row:
     exact = run_of(rows, workload=workload, method="ssgd", exchange=1, seed=seed, version="")
     settings = {"workload": workload, "method": "auto", "exchange": exchange, "seed": seed}
     own = run_of(rows, **settings, version=thinwire.__version__)
-    earlier = rows.find(settings | {"version": EARLIER})
-    return own | {
-        "above": 100 * (own["loss"] / exact["loss"] - 1),
-        "earlier above": earlier and 100 * (earlier["loss"] / exact["loss"] - 1),
-        "over earlier": earlier and own["seconds"] / earlier["seconds"],
-    }
+    return own | {"above": 100 * (own["loss"] / exact["loss"] - 1)}
 
 
 def row_of(workload: str, exchange: int, cases: list[Row]) -> dict[str, str]:
-    def percents(key: str) -> str:
-        return ", ".join(f"{each[key]:+.1f}" for each in cases if each[key] is not None)
-
     work = WORKLOADS[workload]
     seconds = statistics.fmean(each["seconds"] for each in cases)
-    ratios = [each["over earlier"] for each in cases if each["over earlier"]]
     return {
         "training": TITLES[workload],
         "ranks": str(work.machines),
         "exchange": str(exchange),
-        "loss, %": percents("above"),
+        "loss, %": ", ".join(f"{each['above']:+.1f}" for each in cases),
         "warns": "yes" if cases[0]["warns"] else "no",
         "time over computing": f"{seconds / work.steps / STEP_TIME:.2f}",
-        f"loss of {EARLIER}, %": percents("earlier above"),
-        f"time over {EARLIER}'s": f"{statistics.fmean(ratios):.2f}" if ratios else "",
     }
 
 
 def summary(cases: list[Row]) -> str:
     near = [each for each in cases if each["above"] <= NEAR]
     silent = [each for each in cases if each["above"] > NEAR and not each["warns"]]
-    text = (
+    return (
         f"{len(near)} of {len(cases)} runs end within {NEAR:g} % of DDP's loss, and "
         f"{sum(each['warns'] for each in near)} of those warn. {len(silent)} end higher without a "
         "warning."
     )
-    if ratios := [each["over earlier"] for each in cases if each["over earlier"]]:
-        text += f" The median time is {statistics.median(ratios):.2f} times that of {EARLIER}."
-    return text
 
 
 def main() -> None:

@@ -35,7 +35,7 @@ TUNING_SEED = 100
 _SERVED = ("ASHL", "ADSP", "ASHL, sparse", "ADSP, sparse")
 METHODS = {
     "slow links": (*_SERVED, ALONE, "sparseloco"),
-    "drifting speeds": (ALONE, SYNCHRONOUS, *_SERVED, "sparseloco", "ADSP, accumulating", "auto"),
+    "drifting speeds": (ALONE, SYNCHRONOUS, *_SERVED, "sparseloco", "ADSP, accumulating"),
     "fast links": ("ASHL", "ADSP"),
 }
 
