@@ -34,6 +34,16 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - run: ${{ matrix.command }}
+      - name: Say if the CUDA tier was skipped
+        if: ${{ !cancelled() && matrix.command == '.ci/run' }}
+        env:
+          PYTHONPATH: tests/cuda_standin
+        run: |
+          reason=$(.venv/bin/python -c 'import standin; print(standin.why_unavailable())')
+          if [ -n "$reason" ]; then
+            echo "::warning title=The CUDA tier was skipped::$reason"
+            echo "**The CUDA tier was skipped:** $reason" >> "$GITHUB_STEP_SUMMARY"
+          fi
 
   share:
     name: share on ${{ matrix.os }}
