@@ -108,6 +108,7 @@ format: $(READY) ## put the code into shape
 
 docs: $(MKDOCS) ## write the generated pages again, and build the manual as a site in build/site
 	$(BIN)/python tools/generate.py
+	$(BIN)/python tools/readme.py
 	$(BIN)/python tools/references.py
 	$(BIN)/python tools/concepts.py
 	$(BIN)/python tools/layers.py

@@ -298,7 +298,8 @@ def test_commands_on_the_pages_exist_and_every_one_is_shown():
     ("script", "function", "page"),
     [
         ("generate", "methods_page", "reference/methods.md"),
-        ("generate", "readme_page", "../README.md"),
+        ("readme", "readme_page", "../README.md"),
+        ("readme", "picture", "images/overview.svg"),
         *(("references", f"{x}_page", f"reference/{x}.md") for x in REFERENCES),
         ("references", "torch_page", "internals/torch.md"),
         ("support", "support_page", "reference/support.md"),

@@ -1,7 +1,7 @@
-"""The commands of the README and of the tutorial on uneven machines, on shortened trainings.
+"""The README's figures are those of the stored runs. Its commands, and those of the tutorial on
+uneven machines, also run here on shortened trainings.
 
-tests/test_docs.py and tests/benchmarks/test_time_to_loss.py hold the README's tables to the stored
-runs.
+tests/test_docs.py holds the README's generated tables and its picture to the stored runs.
 """
 
 import json
@@ -21,6 +21,20 @@ EXAMPLES = HOUSE / "examples"
 README = (HOUSE / "README.md").read_text("utf-8")
 TUTORIAL = (HOUSE / "docs/tutorials/uneven_machines.md").read_text("utf-8")
 LOOPBACK = ("--listen", "127.0.0.1:0")
+SYSTEMS = re.findall(r"(?m)^\| \[(.*?)\]\(docs/papers.md.*?\) \| (.*) \| `(.*)` \|$", README)
+"""Each one's name, result and command."""
+
+
+def stored(name: str) -> list[dict]:
+    lines = (HOUSE / f"benchmarks/results/{name}.jsonl").read_text("utf-8").splitlines()
+    return [json.loads(line) for line in lines]
+
+
+def typed(command: str) -> dict:
+    """What benchmarks/published/readme_commands.py has stored."""
+    results = {row["settings"]["command"]: row["result"] for row in stored("readme_commands")}
+    assert command in results, "run benchmarks/published/readme_commands.py"
+    return results[command]
 
 
 def options(page: str, verb: str) -> list[list[str]]:
@@ -42,10 +56,36 @@ def first(tmp_path: Path) -> Iterator[Pc]:
 def test_every_published_system_has_a_command_that_test_papers_runs():
     papers = (HOUSE / "docs/papers.md").read_text("utf-8").partition("\n## Survey")[0]
     entries = dict(entry.split("\n", 1) for entry in papers.split("\n## ")[1:])
-    commands = dict(re.findall(r"(?m)^\| \[(.*?)\]\(docs/papers.md.* `(.*)` \|$", README))
-    assert list(commands) == list(entries)
-    for name, command in commands.items():
+    assert sorted(name for name, _, _ in SYSTEMS) == sorted(entries)
+    assert SYSTEMS[0][0] == "ASHL"
+    for name, _, command in SYSTEMS:
         assert f"\n{command}\n" in entries[name]
+
+
+@pytest.mark.parametrize(("name", "result", "command"), SYSTEMS, ids=[row[0] for row in SYSTEMS])
+def test_a_system_s_figures_are_in_its_command_s_output(name, result, command):
+    figure = r"(?<![\w.-])\d[\d.]*(?<!\.)(?:×| (?:%|kB|times|points|GFLOP/s))?"
+    claimed = re.findall(figure, re.sub(r"\[.*?\]\(.*?\)", "", result))  # a link has its own source
+    assert claimed or name == "Skin diseases"
+    assert set(claimed) <= set(re.findall(figure, " ".join(typed(command)["lines"])))
+    assert typed(command)["seconds"] < 90
+
+
+def test_the_entrances_output_is_that_of_stored_runs():
+    for verb in ("share", "run"):
+        for words in options(README, verb):
+            assert typed(shlex.join(["thinwire", verb, *words]))["lines"]
+    assert typed("thinwire demo")["seconds"] < 180
+    runs = {(x["settings"]["model"], x["settings"]["way"]): x for x in stored("real_models")}
+    outputs = [
+        typed("thinwire share examples/plain_loop.py")["lines"],
+        runs["resnet", "auto"]["result"]["told"],
+    ]
+    for shown, lines in zip(re.findall(r"(?s)```text\n(.*?)```", README), outputs, strict=True):
+        left = iter(lines)
+        for line in shown.splitlines():
+            pattern = ".*".join(map(re.escape, line.split("...")))
+            assert any(re.fullmatch(pattern, printed) for printed in left), line
 
 
 def test_the_accuracy_on_skin_is_that_of_the_results():

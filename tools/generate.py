@@ -13,13 +13,11 @@ from typing import Any
 
 from thinwire.methods import METHODS, Method
 
-__all__ = ["methods_page", "readme_page", "taxonomy", "taxonomy_page"]
+__all__ = ["methods_page", "taxonomy", "taxonomy_page"]
 
 PAGE = Path(__file__).parents[1] / "docs/reference/methods.md"
 TAXONOMY = Path(__file__).parents[1] / "docs/taxonomy.toml"
-README = Path(__file__).parents[1] / "README.md"
 SHARE_TABLES = Path(__file__).parents[1] / "benchmarks/sharing/tables.py"
-README_BLOCK = re.compile(r"(?s)(?<=<!-- written by tools/generate.py -->\n).*?(?=<!-- end -->)")
 
 HEAD = """\
 # Methods
@@ -216,15 +214,7 @@ def _leaf(leaf: dict[str, Any]) -> str:
     return f"| {leaf['name']} | {leaf['gist']} | {cell} |"
 
 
-def readme_page() -> str:
-    """README.md with the stored runs of `share`. time_to_loss.py writes its other table."""
-    tables = runpy.run_path(str(SHARE_TABLES))
-    before, after = README_BLOCK.split(README.read_text("utf-8"), maxsplit=1)
-    return f"{before}\n{tables['readme_table']()}\n\n{tables['readme_short_scripts']()}\n\n{after}"
-
-
 if __name__ == "__main__":
-    README.write_text(readme_page(), "utf-8")
     for page, text in runpy.run_path(str(SHARE_TABLES))["pages"]().items():
         page.write_text(text, "utf-8")
     PAGE.write_text(methods_page())

@@ -1,4 +1,4 @@
-"""The single runs of real_models.py: a script on two hosts of one core each, in one of five ways."""
+"""The single runs of real_models.py: a script on two hosts of one core each, in five ways."""
 
 from __future__ import annotations
 

@@ -25,9 +25,7 @@ from published._loss_search import Arrival, NotStoredError, Search
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 PLACE = re.compile(r"(?s)(?<=<!-- written by time_to_loss.py tables -->\n).*?(?=<!-- end -->)")
 LABELS = {"alone": "fastest host alone", "ddp": "DDP", "powersgd": "PowerSGD hook"}
-README_PLACES = [("SGD", column) for column in COLUMNS] + [("AdamW", "uneven")]
 ROWS = (*METHODS, *(method for method in WITH_PARTS if method != f"auto{PARTS}"))
-README_ROWS = (*METHODS, f"lags{PARTS}")
 
 
 def pages(search: Search) -> dict[Path, str]:
@@ -39,9 +37,7 @@ def pages(search: Search) -> dict[Path, str]:
             simulated[cell] = search.simulated(cell)
             real[cell] = search.real(cell)
     places = [(optimizer, column) for optimizer in OPTIMIZERS for column in COLUMNS]
-    excerpt = _overview(simulated, real, README_ROWS, README_PLACES)
     tables = {
-        DOCS.parent / "README.md": f"{_speed_ups(real)}\n\n{excerpt}",
         DOCS / "guides/methods.md": _overview(simulated, real, ROWS, places),
         Path(__file__).resolve().with_name("time_to_loss.md"): _details(search, simulated, real),
     }
@@ -50,21 +46,6 @@ def pages(search: Search) -> dict[Path, str]:
         before, after = PLACE.split(page.read_text("utf-8"))
         texts[page] = f"{before}\n{table}\n\n{after}"
     return texts
-
-
-def _speed_ups(real: dict[Cell, Arrival]) -> str:
-    """A sentence on the soonest method for equal hosts, and one for uneven hosts."""
-    sentences = []
-    for column in ("equal", "uneven"):
-        cells = {method: _shown_at(("SGD", column), method) for method in README_ROWS}
-        times = {method: real[cell].seconds for method, cell in cells.items() if cell in real}
-        if times.keys() >= set(METHODS):
-            best = min(times, key=times.__getitem__)
-            sentences.append(
-                f"On {column} hosts, {_label(best)} is {times['ddp'] / times[best]:.1f}× as fast "
-                f"as DDP, and {times['alone'] / times[best]:.1f}× as fast as one host."
-            )
-    return "\n".join(sentences)
 
 
 def _overview(

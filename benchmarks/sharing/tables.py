@@ -238,16 +238,18 @@ TABLES = {
 
 
 def readme_table() -> str:
-    """The six long programs, in few columns."""
-    return Table(_SIX, _headline, is_a_set=True).text()
+    """The best and the worst of the long programs, the worst short script, and both medians."""
+    long, short = TABLES["six"], TABLES["short"]
 
+    def ranked(table: Table) -> list[tuple[str, Rounds]]:
+        return sorted(table.measured(), key=lambda case: median(speed_ups(case[1], "share")))
 
-def readme_short_scripts() -> str:
-    """One sentence on the short scripts."""
-    medians = TABLES["short"].medians()
+    (worst, *_, best), (loser, *_) = ranked(long), ranked(short)
+    cases = {"the best long run": best, "the worst long run": worst, "the worst short run": loser}
+    rows = [next(_headline(f"{why}: {name}", rounds)) for why, (name, rounds) in cases.items()]
     return (
-        f"In {len(medians)} public scripts that were cut to about a minute, the median speed-up "
-        f"was {median(medians):.2f}, with a range of {min(medians):.2f} to {max(medians):.2f}."
+        f"The median speed-up is **{median(long.medians()):.2f}** in the long runs, and "
+        f"{median(short.medians()):.2f} in the short ones.\n\n{markdown(rows)}"
     )
 
 

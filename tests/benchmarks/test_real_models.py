@@ -42,7 +42,9 @@ def test_the_quota_stops_a_command_s_children_and_lets_them_go():
             time.sleep(0.001)
         return time.monotonic() < until
 
-    with subprocess.Popen(["sh", "-c", "sleep 60 & echo $!; wait"], stdout=subprocess.PIPE) as shell:
+    with subprocess.Popen(
+        ["sh", "-c", "sleep 60 & echo $!; wait"], stdout=subprocess.PIPE
+    ) as shell:
         child = psutil.Process(int(shell.stdout.readline()))
         try:
             with quota.at_half_speed(shell.pid):

@@ -102,7 +102,7 @@ def test_the_table_tells_of_cells_that_never_arrive_and_of_simulated_ones(floor,
             raise searching.NotStoredError
         return by_formula(1, floor)(trial)
 
-    _, guide, results = benchmark.pages(searching.Search(by_formula(2), run_real)).values()
+    guide, results = benchmark.pages(searching.Search(by_formula(2), run_real)).values()
     assert f"| `ashl` | 2897† | {shown} | 2897† |" in guide
     assert f"| {shown} | 2896.9 |" in results
 
@@ -117,12 +117,10 @@ def test_the_rows_with_parts_show_their_real_runs_once_those_are_stored(mark):
             raise searching.NotStoredError
         return simulate(trial)
 
-    readme, guide, results = benchmark.pages(searching.Search(simulate, run_real)).values()
-    for page in (readme, guide):
-        assert f"| `auto` | **1448** | **724**{mark} | **724**{mark} |" in page
-        assert f"| `lags --parts auto` |  | **724**{mark} | **724**{mark} |  |" in page
+    guide, results = benchmark.pages(searching.Search(simulate, run_real)).values()
+    assert f"| `auto` | **1448** | **724**{mark} | **724**{mark} |" in guide
+    assert f"| `lags --parts auto` |  | **724**{mark} | **724**{mark} |  |" in guide
     assert ("| `lags --parts auto` | 0.2 |" in results) == (not mark)
-    assert ("On uneven hosts, `auto` is 2.0× as fast as DDP" in readme) == (not mark)
 
 
 @pytest.mark.slow

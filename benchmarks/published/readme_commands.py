@@ -1,0 +1,85 @@
+"""Runs the README's commands as typed, and stores their seconds and last lines.
+
+    sudo python benchmarks/published/readme_commands.py --bin WHEEL_ENV/bin     about 15 minutes
+
+They run in a folder with examples/ and the files of `thinwire reproduce --examples`. A command that
+invites another PC runs on a host in a network namespace, and a second one joins at 100 Mbit/s. The
+README quotes the stored lines, and tests/test_readme.py holds its figures to them. Commands in
+--out are not repeated.
+
+`make bench` leaves this script out: its runs are stored.
+"""
+
+from __future__ import annotations
+
+import argparse
+import functools
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from common._code import ROOT, measured_code
+from common._hosts import await_end, invitation_in
+from common._stored_rows import Row, StoredRows
+from common.netns import Lab
+
+RESULTS = ROOT / "benchmarks/results/readme_commands.jsonl"
+LAST_LINES = 30
+
+
+def commands() -> list[str]:
+    """Those of the shell blocks, and those in the last column of a table."""
+    readme = (ROOT / "README.md").read_text("utf-8")
+    lines = re.findall(r"(?m)^(thinwire [a-z].*?)(?: +#.*)?$", readme)
+    return lines + re.findall(r"(?m)^\|.* `((?:thinwire|python) .*)` \|$", readme)
+
+
+def run(command: str, folder: Path, env: dict[str, str]) -> Row:
+    """Exits if the command fails."""
+    words, log, began = shlex.split(command), folder.with_name("log"), time.monotonic()
+    with log.open("w") as output:
+        options = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output, "env": env}
+        if "--hosts" in words or (words[1] == "share" and "--devices" not in words):
+            # Each host gets a core, as if it were a PC.
+            cores = [["taskset", "-c", str(core)] for core in sorted(os.sched_getaffinity(0))]
+            with Lab(2, "100mbit") as lab, tempfile.TemporaryDirectory() as other:
+                first = lab.start_on(0, [*cores[0], *words], cwd=folder, **options)
+                join = [*cores[-1], "thinwire", "join", invitation_in(log, first), "--yes"]
+                options |= {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
+                await_end([first, lab.start_on(1, join, cwd=other, **options)], log)
+        else:
+            await_end([subprocess.Popen(words, cwd=folder, **options)], log)
+    lines = [line.rstrip() for line in log.read_text().replace(f"{folder}/", "").splitlines()]
+    last = [line for line in lines if line and "thinwire join" not in line][-LAST_LINES:]
+    return measured_code() | {"seconds": round(time.monotonic() - began), "lines": last}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+    parser.add_argument("--bin", type=Path, default=Path(sys.executable).parent, help="of thinwire")
+    parser.add_argument("--out", type=Path, default=RESULTS, help="keeps the runs")
+    options = parser.parse_args()
+    rows = StoredRows(options.out)
+    path = f"{options.bin.absolute()}{os.pathsep}{os.environ['PATH']}"
+    env = os.environ | {"PATH": path, "COLUMNS": "200"}
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name, "work")
+        shutil.copytree(ROOT / "examples", folder / "examples")
+        run("thinwire reproduce --examples", folder, env)
+        for command in commands():
+            result = rows.get({"command": command}, functools.partial(run, command, folder, env))
+            print(f"{result['seconds']:4} s  {command}", flush=True)
+
+
+if __name__ == "__main__":
+    main()
