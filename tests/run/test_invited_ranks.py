@@ -164,9 +164,12 @@ def test_the_first_host_saves_its_weights_when_it_misses_a_joiner(tmp_path, loss
 
 
 def test_a_joiners_error_after_the_last_step_ends_nothing(tmp_path):
-    script = "train(5)\ndist.barrier()\nassert rank == 0\nreport(weight=net.weight.item())"
-    code, output, reports = hosts(tmp_path, DDP + script)
-    assert (code, reports) == (0, [{"weight": 5.0}]), output
+    script = "train(5)\ndist.barrier()\nreport(weight=net.weight.item())\nassert rank == 0"
+    code, output, (first, joiner) = hosts(tmp_path, DDP + script)
+    assert (code, first) == (0, joiner), output
+    assert "the script has run to its end on this host, although rank 1" in output
+    # If only one rank has merged the last average, their mean is off by a quarter of their lead.
+    assert first["weight"] == pytest.approx(5, abs=5 / 4)
     assert not list(tmp_path.glob("a/rescued*"))
 
 

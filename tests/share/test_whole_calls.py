@@ -741,7 +741,8 @@ def test_the_delay_keeps_to_its_schedule_in_float16(gpu_share, local):
 FULL = """
 class Model(Net):
     def forward(self, x):
-        return self.head(self.hidden(x).sin().cos())
+        # Larger outputs make the training unstable, which multiplies rounding errors by thousands.
+        return self.head(self.hidden(x).sin().cos() / 20)
 def after(net):
     if train.call == 7:  # the optimizer has its state, and a whole window has been seen
         HOST == "python" and open("../limit", "w").write(str(card.peak / 0.95))
@@ -759,7 +760,7 @@ train(Model(4000), after=after, rows=ROWS, window=lambda _: WINDOW, calls=40)
 def test_a_card_that_python_fills_to_95_percent_ends_well(share, rows, window):
     script = FULL.replace("ROWS", str(rows)).replace("WINDOW", str(window))
     result = share(ON_CARD, script, delay=window == 1)
-    assert "one step late" in result.output or result.error < 1e-4
+    assert "one step late" in result.output or result.error < 1e-5
 
 
 def test_predicted_weights_reuse_only_memory_that_nobody_holds():
