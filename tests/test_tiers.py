@@ -139,6 +139,12 @@ def test_only_the_columns_of_a_sparse_grid_divide_its_rows(sparse, rows, monkeyp
     assert ["".join(grids.paired_with(size, (4, 5), "abcde")) for size in (4, 5)] == rows
 
 
+@pytest.mark.parametrize(("sparse", "kept"), [("1", "adg"), ("", "abcdefg")])
+def test_a_plain_list_keeps_every_third_case(sparse, kept, monkeypatch):
+    monkeypatch.setenv("SPARSE_GRIDS", sparse)
+    assert "".join(grids.thinned("abcdefg", lambda case: [3, case])) == kept
+
+
 def test_every_sparse_grid_is_a_test_with_cases_in_the_second_tier(suite):
     names = {x.name.partition("[")[0] for x in suite if "[" in x.name and not x.is_first}
     assert [entry for entry in tiers.read_entries(tiers.GRIDS) if entry not in names] == []

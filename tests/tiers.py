@@ -56,7 +56,7 @@ def mark_second_tier(config: pytest.Config, items: list[pytest.Item]) -> None:
 
 
 def thin_out_grids(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect the second tier's cases that `grids.covering` leaves out of the listed tests."""
+    """Deselect the second tier's cases that `grids.thinned` leaves out of the listed tests."""
     by_test: dict[str, list[pytest.Item]] = {}
     for item in items:
         by_test.setdefault(item.nodeid.partition("[")[0], []).append(item)
@@ -64,7 +64,7 @@ def thin_out_grids(config: pytest.Config, items: list[pytest.Item]) -> None:
     for name in read_entries(GRIDS):
         cases = by_test.get(name, [])
         # One id for each mark. The public `params` would take a mark's tuples apart.
-        kept = grids.covering(cases, lambda case: case.callspec._idlist)
+        kept = grids.thinned(cases, lambda case: case.callspec._idlist)
         left_out += [x for x in cases if x not in kept and x.get_closest_marker("second_tier")]
     config.hook.pytest_deselected(items=left_out)
     items[:] = [item for item in items if item not in left_out]

@@ -1,4 +1,4 @@
-"""The part of a grid of parameters that CI runs. It is always the same, and has every value.
+"""The part of a grid of parameters that CI runs. It is always the same.
 
 `.ci/run` sets `SPARSE_GRIDS=1`. Without that variable, every grid is whole.
 """
@@ -15,7 +15,7 @@ Case = TypeVar("Case")
 
 def covering(cases: Sequence[Case], values_of: Callable[[Case], Iterable[Hashable]]) -> list[Case]:
     """Few cases, among which each value of each parameter keeps at least a third of its own."""
-    if os.environ.get("SPARSE_GRIDS") != "1":
+    if not _is_sparse():
         return list(cases)
     left = {index: list(enumerate(values_of(case))) for index, case in enumerate(cases)}
     total = Counter(value for values in left.values() for value in values)
@@ -31,6 +31,18 @@ def covering(cases: Sequence[Case], values_of: Callable[[Case], Iterable[Hashabl
     while any(map(is_lacking, total)):
         taken.update(left.pop(max(left, key=merit)))
     return [case for index, case in enumerate(cases) if index not in left]
+
+
+def thinned(cases: Sequence[Case], values_of: Callable[[Case], Iterable[Hashable]]) -> list[Case]:
+    """`covering` for a grid. A plain list has each value only once, and gives every third."""
+    kept = covering(cases, values_of)
+    if _is_sparse() and len(kept) == len(cases):
+        return kept[::3]
+    return kept
+
+
+def _is_sparse() -> bool:
+    return os.environ.get("SPARSE_GRIDS") == "1"
 
 
 def paired_with(column: Hashable, columns: Sequence[Hashable], rows: Sequence[Case]) -> list[Case]:
