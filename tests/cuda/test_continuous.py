@@ -60,6 +60,43 @@ def trained(method, pause_at=None, **settings):
     return outcome | {"change": change}
 
 
+def with_habits():
+    """A script that logs a sum, evaluates on a full GPU, and loads other weights."""
+    torch.manual_seed(0)
+    net = nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(LAYERS))).cuda()
+    ddp = DistributedDataParallel(net)
+    optimizer = torch.optim.SGD(net.parameters(), 0.01)
+    kept = [net[0].weight.detach()]
+    hook = tw.ddp_hook(ddp, method="continuous", pace="equal")
+    x = torch.ones(1, WIDTH).cuda() * (1 + dist.get_rank())
+
+    def train(steps):
+        for _ in range(steps):
+            ddp(x).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+
+    train(TIMED)
+    before = standin.counts().bytes_to_host
+    dist.all_reduce(torch.ones(1).cuda())
+    outcome = {"copied by a sum": (standin.counts().bytes_to_host - before) / NUM_PARAMS}
+    train(1)
+    torch.cuda.reset_peak_memory_stats()
+    allocated = torch.cuda.memory_allocated()
+    with hook.shared():
+        kept.append(net[1].weight.detach())
+        outcome["shown"] = (torch.cuda.max_memory_allocated() - allocated) / NUM_PARAMS
+    train(2)
+    if dist.get_rank() == 1:
+        for param in net.parameters():
+            param.data.copy_(torch.eye(WIDTH) / 2)
+    train(4)
+    outcome["state"] = running[0].worker.state.theta.device.type
+    hook.close()
+    outcome["are kept"] = [x.equal(layer.weight) for x, layer in zip(kept, net, strict=False)]
+    return outcome | {"weight": net[0].weight.detach().cpu()}
+
+
 def host(rank, size):
     warnings.simplefilter("ignore")
     become_host(rank)
@@ -74,6 +111,7 @@ def host(rank, size):
     outcomes["local"] = trained("localsgd", every=1000)
     outcomes["roomy"] = trained("continuous", pace="equal")
     outcomes["paused"] = trained("continuous", pause_at=4, pace="equal")
+    outcomes["habits"] = with_habits()
     gc.collect()
     torch.cuda.empty_cache()
     torch.cuda.reset_peak_memory_stats()
@@ -111,3 +149,19 @@ def test_what_fits_under_ddp_fits_with_the_state_in_main_memory(ranks):
 @pytest.mark.parametrize("name", ["roomy", "full"])
 def test_the_averaging_adds_no_wait_for_the_gpu(ranks, name):
     assert ranks[1][name]["waits"] <= ranks[1]["local"]["waits"]
+
+
+def test_a_logged_sum_leaves_the_model_on_the_gpu(ranks):
+    assert all(rank["habits"]["copied by a sum"] < 0.01 for rank in ranks)
+
+
+def test_a_shown_mean_lies_in_the_parameters_and_needs_no_second_model(ranks):
+    for rank in ranks:
+        assert rank["habits"]["are kept"] == [True, True]
+        assert rank["habits"]["shown"] < 2  # bytes for each weight, of which a model has 4
+
+
+def test_loaded_weights_reach_a_common_model_on_the_gpu(ranks):
+    first, second = (rank["habits"] for rank in ranks)
+    assert (first["state"], first["weight"].equal(second["weight"])) == ("cuda", True)
+    torch.testing.assert_close(first["weight"], torch.eye(WIDTH) / 2, rtol=0, atol=1e-3)

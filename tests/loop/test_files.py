@@ -292,8 +292,8 @@ def test_a_users_method_with_the_trait_saves_after_a_round_without_the_others(pa
 
 
 @pytest.mark.parametrize("first", ["the request", "the collective"])
-def test_a_request_that_races_a_collective_of_every_step_gets_the_mean_or_a_warning(first):
-    """Rank 0 saves before the step's all-reduce, which is no reason for rank 1 to copy weights."""
+def test_a_request_that_races_a_collective_of_every_step_gets_the_mean(first):
+    """Rank 0 saves before the step's all-reduce, in which rank 1 copies weights only if asked."""
     store, training = dist.distributed_c10d._get_default_store(), Training("hook")
     sharing = training.hook.sharing
     mean = training.train(5, lambda: dist.all_reduce(torch.ones(1))).train(1).mean()
@@ -317,9 +317,7 @@ def test_a_request_that_races_a_collective_of_every_step_gets_the_mean_or_a_warn
     tw.finish()
     if not tw.rank():
         is_mean = torch.equal(read("model.pt")["1.weight"], mean[1].weight)
-        assert (is_mean, warned) == (
-            (True, []) if first == "the request" else (False, ["model.pt"])
-        )
+        assert (is_mean, warned) == (True, [])
 
 
 def test_advice_to_an_unedited_script_names_flags(monkeypatch):

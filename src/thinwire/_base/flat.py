@@ -1,7 +1,8 @@
 """A model's parameters and gradients as two flat vectors, with a table of the layers.
 
 The vectors are row-major and without padding on every device, so that packets and checkpoints don't
-depend on it. A parameter that needs another layout keeps its own memory and is copied.
+depend on it. A parameter that needs another layout keeps its own memory and is copied. So does one
+whose memory another tensor refers to, as a kept state dict does.
 
 Shape suffixes: P all parameters.
 """
@@ -21,7 +22,7 @@ import torch
 from torch import nn
 from torch.overrides import TorchFunctionMode
 
-from thinwire._base.torch_internals import may_be_compiled, version
+from thinwire._base.torch_internals import held_elsewhere, may_be_compiled, version
 from thinwire.errors import InputError
 
 PIECE = 1 << 20
@@ -100,6 +101,7 @@ class Flat:
             uses the vectors calls `pull` and `push`.
         keep_layout: likewise keep apart parameters that aren't row-major (`channels_last`), and on
             an accelerator those that would be misaligned and those of RNNs, which cuDNN lays out.
+            Also those whose memory has another holder, which must go on seeing the weights.
 
     Attributes:
         model: as given.
@@ -163,6 +165,7 @@ class Flat:
             self._pairs.append((param, _part(self.grad_P, layers[-1], param)))
             start = stop
         self.layers: tuple[Layer, ...] = tuple(layers)
+        self._find_holders()
         for index in range(len(layers)):
             self._bind(index)
         self._known_version = self._version()
@@ -204,6 +207,12 @@ class Flat:
 
         return {k: moved(k, v) if v.shape == (numel,) else v for k, v in state.items()}
 
+    def _find_holders(self) -> None:
+        """Note the parameters that a script has taken a tensor from, by `detach` or otherwise."""
+        self._held: set[int] = set()
+        if self._keeps_layout and not self.params_P.is_meta:
+            self._held = {i for i, is_held in enumerate(held_elsewhere(self._params)) if is_held}
+
     def _bind(self, index: int, pull: bool = True) -> None:
         """Move a parameter into the vector if it can lie there; with `pull`, its values too."""
         param, layer = self._params[index], self.layers[index]
@@ -218,7 +227,7 @@ class Flat:
         self._own_grads.pop(index, None)
         if not alike or strided or (param.data.is_shared() and param.is_cpu):
             self._own_grads[index] = None
-        elif id(param) in self._recurrent:
+        elif id(param) in self._recurrent or index in self._held:
             pass
         elif place.is_mps or (self._aligns and place.data_ptr() % _ALIGNMENT):
             # MPS can't give a part of the vector a storage of its own, and Accelerate saves only
@@ -242,16 +251,18 @@ class Flat:
             pull: whether their values count, and not the vector's.
 
         Returns:
-            Names of those that are apart since now.
+            Names of those that are apart since now, for one of these two reasons.
         """
         places = [param.data_ptr() for param in self._params]
         if places == self._places:  # nearly always
             return []
         moved = [i for i, place in enumerate(places) if place != self._places[i]]
         before = dict(self._apart)
+        self._find_holders()
         for index in moved:
             self._bind(index, pull)
-        return [self.layers[i].name for i in moved if i in self._apart and i not in before]
+        left = [i for i in moved if i in self._apart and i not in before]
+        return [self.layers[i].name for i in left if i in self._own_grads or i not in self._held]
 
     def sample(self, stride: int) -> torch.Tensor:
         """A copy of every `stride`-th weight. A parameter that is apart is read where it lies."""

@@ -15,6 +15,7 @@ import pkgutil
 import sys
 import traceback
 import warnings
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -464,6 +465,27 @@ def storage_id(tensor: torch.Tensor) -> int:
 def storage_users(tensor: torch.Tensor) -> int:
     """Grows by one with each tensor that has this one's storage."""
     return require(_USE_COUNT, "alternate batches")(storage_id(tensor))
+
+
+_use_count = _function(
+    _USE_COUNT, "a state dict that is taken before the training may stop following the weights", 0
+)
+
+
+def held_elsewhere(tensors: Sequence[torch.Tensor]) -> list[bool]:
+    """For each of these distinct tensors, whether one that isn't among them has its storage.
+
+    >>> weight, bias = torch.ones(2), torch.ones(2)
+    >>> alias = weight.detach()
+    >>> held_elsewhere([weight, bias]), held_elsewhere([weight, alias])
+    ([True, False], [False, False])
+    """
+    # Releases of torch differ in whether the storage's Python object counts too.
+    alone = torch.empty(1, device="cpu")
+    beside_tensors = _use_count(storage_id(alone)) - 1
+    storages = [storage_id(tensor) for tensor in tensors]
+    own_users = Counter(storages)
+    return [_use_count(storage) - beside_tensors > own_users[storage] for storage in storages]
 
 
 def set_versions(tensors: Sequence[torch.Tensor], versions: Sequence[int]) -> None:

@@ -277,7 +277,7 @@ class _Training:
         reports = [each.report() for each in loaders.values()]
         places = {k: [v.epoch, v.state_dict()["done"]] for k, v in loaders.items()}
         for call in before_waiting if every else ():
-            call()
+            call(False)
         told = self._savers.share([self._ranks.rank, reports, places, max(steps)])
         # Asynchronous ranks may have skipped different steps, and need one name for the folder.
         going, reports, places, steps = zip(*told, strict=True)

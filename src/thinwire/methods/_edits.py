@@ -1,44 +1,137 @@
-"""Notices that a script has put other weights into its model between two steps."""
+"""Notices that a script has put other weights into its model between two steps.
+
+Shape suffixes: P all parameters, L layers, S sampled weights of one layer.
+"""
 
 from __future__ import annotations
 
+import enum
+from collections import deque
+from collections.abc import Sequence
+
 import torch
 
+from thinwire._base.flat import Layer
 from thinwire.wire.base import Comm
-from thinwire.wire.staging import HostCopy
+from thinwire.wire.staging import HostCopy, copied_to
 
 _SAMPLES = 1024
+"""Weights that are watched, unless the model has many layers."""
 
-_LARGE = 10
-"""An edit counts from so many times a step's change. Clamping the weights is a smaller one."""
+_LAYER_SAMPLES = 16
+"""Each layer has at least so many, so that a new head is noticed beside a large body."""
+
+_REMEMBERED_STEPS = 7
+"""Their median is the measure of an edit, since single steps vary much."""
+
+_CALMER = 10
+"""A step that is so many times smaller than those shows that a spike has ended."""
+
+_GOLDEN_RATIO = (5**0.5 - 1) / 2
+"""Its multiples spread evenly over a layer, and follow no row or column of a matrix."""
+
+
+class Edit(enum.Enum):
+    """What a script has done to its weights before a step."""
+
+    SMALL = enum.auto()
+    """Nothing, or no more than some steps do, as clamping or Lookahead."""
+    LARGE = enum.auto()
+    PRUNING = enum.auto()
+    """It has set weights of a matrix to zero, however small they were, and they have stayed so."""
 
 
 class EditWatch:
     """Compares a sample of the weights at the end of a step and at the beginning of the next.
 
-    The samples are read after the next backward pass, so nobody waits for a GPU to copy them.
+    The samples are read after the next backward pass, so nobody waits for a GPU to copy them. What
+    a script does after every step belongs to its training, and is never a large edit.
+
+    Args:
+        layers: the layers of the flat vector.
+        device: that vector's device.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, layers: Sequence[Layer], device: torch.device):
+        layers = [layer for layer in layers if layer.numel]
+        count = max(_SAMPLES // len(layers), _LAYER_SAMPLES)
+        fraction_S = torch.arange(count, dtype=torch.float64, device="cpu") * _GOLDEN_RATIO % 1
+        places = [layer.start + (fraction_S * layer.numel).long() for layer in layers]
+        self._index_LS = torch.stack(places)
+        self._device_index_LS = copied_to(self._index_LS, device)
+        self._is_matrix_L = torch.tensor([len(layer.shape) > 1 for layer in layers], device="cpu")
         self._began: HostCopy | None = None
-        self._last: tuple[HostCopy, HostCopy] | None = None
+        self._left: HostCopy | None = None
+        self._steps: deque[tuple[HostCopy, HostCopy]] = deque(maxlen=_REMEMBERED_STEPS)
+        self._last_edit_L = torch.zeros(len(layers), device="cpu")
+        self._was_pruning = False
 
     def begin_step(self, params_P: torch.Tensor) -> None:
         """A step begins with these weights."""
-        self._began = _sample(params_P)
+        self._began = self._sample(params_P)
 
     def end_step(self, params_P: torch.Tensor) -> None:
         """The method leaves these weights to the script."""
-        self._last = self._began and (self._began, _sample(params_P))
+        assert self._began is not None
+        self._left = self._sample(params_P)
+        self._steps.append((self._began, self._left))
 
-    def has_jumped(self, comm: Comm) -> bool:
-        """Whether the step under way began far from where the last one ended."""
-        if self._began is None or self._last is None:
-            return False
-        before, left, found = (copy.wait(comm)[0] for copy in (*self._last, self._began))
-        return bool(torch.dist(found, left) > _LARGE * torch.dist(left, before))
+    def assume_left(self, params_P: torch.Tensor) -> None:
+        """Take these weights for those that were left to the script before the first step."""
+        self._left = self._sample(params_P)
+
+    def find_edit(self, comm: Comm, params_P: torch.Tensor, usual_steps: int) -> Edit:
+        """What the script has done before the step that the optimizer has just taken.
+
+        Args:
+            comm: of the program that asks.
+            params_P: the weights after that step.
+            usual_steps: an edit is large if it exceeds the change of so many steps in some layer.
+        """
+        assert self._began is not None
+        assert self._left is not None
+        began_LS = self._began.wait(comm)[0]
+        left_LS = self._left.wait(comm)[0]
+        last_edit_L = self._last_edit_L
+        was_pruning = self._was_pruning
+        if torch.equal(began_LS, left_LS):  # nearly always
+            self._last_edit_L = torch.zeros_like(last_edit_L)
+            self._was_pruning = False
+            return Edit.SMALL
+        self._last_edit_L = edit_L = _distance(began_LS, left_LS)
+        is_zeroed_LS = (began_LS == 0) & (left_LS != 0) & self._is_matrix_L[:, None]
+        self._was_pruning = bool(is_zeroed_LS.any())
+        may_prune = self._was_pruning and not was_pruning
+        is_unusual_L = edit_L > usual_steps * last_edit_L
+        if not (may_prune or is_unusual_L.any()):
+            return Edit.SMALL
+        after_LS = self._sample(params_P).wait(comm)[0]  # only here a GPU is waited for
+        # If the optimizer moves them again, the script must zero them after every step anyway.
+        if may_prune and (after_LS[is_zeroed_LS] == 0).float().mean() > 0.5:
+            return Edit.PRUNING
+        step_L = self._usual_step(comm, _distance(after_LS, began_LS))
+        # The few sampled weights of a layer may not have moved, as in an embedding.
+        is_large_L = edit_L > usual_steps * step_L.clamp(min=float(step_L.mean()))
+        return Edit.LARGE if (is_large_L & is_unusual_L).any() else Edit.SMALL
+
+    def _usual_step(self, comm: Comm, newest_L: torch.Tensor) -> torch.Tensor:
+        """How far a step moves each layer, given that for the step after the edit."""
+        steps = [_distance(began.wait(comm)[0], left.wait(comm)[0]) for began, left in self._steps]
+        # A step that was skipped, or had a rate of zero, gives no measure.
+        steps = [step_L for step_L in steps if step_L.any()]
+        if not steps:
+            return newest_L
+        median_L = torch.stack(steps).median(dim=0).values
+        # A script that goes back after a spike undoes steps which were as large as the edit.
+        if 0 < _CALMER * newest_L.mean() < median_L.mean():
+            return newest_L
+        return median_L
+
+    def _sample(self, params_P: torch.Tensor) -> HostCopy:
+        index_LS = self._index_LS if params_P.is_cpu else self._device_index_LS
+        return HostCopy(params_P[index_LS].float())
 
 
-def _sample(params_P: torch.Tensor) -> HostCopy:
-    # An odd stride follows no column of a matrix.
-    return HostCopy(params_P[:: len(params_P) // _SAMPLES | 1].to(torch.float32, copy=True))
+def _distance(first_LS: torch.Tensor, second_LS: torch.Tensor) -> torch.Tensor:
+    """By layer."""
+    return torch.linalg.vector_norm(first_LS - second_LS, dim=1)

@@ -108,6 +108,7 @@ class Fragment:
         self._arrived = 0
         self._sums: list[_Sum] = []
         self._correction: torch.Tensor | None = None
+        self._replaces_weights = False
         self._errors: dict[str, torch.Tensor] = {}
         self._num_summing = 0
 
@@ -139,11 +140,12 @@ class Fragment:
         with self._lock:
             self._absorb()
             correction, self._correction = self._correction, None
+            replaces, self._replaces_weights = self._replaces_weights, False
             self.averaged = self._arrived
         if correction is None:
             return
         for span in spans:
-            x = params_P[span]
+            x = params_P[span].zero_() if replaces else params_P[span]
             change = correction[span.start - self.part.start : span.stop - self.part.start]
             for piece in pieces(x):
                 is_apart = change.device != x.device
@@ -186,6 +188,26 @@ class Fragment:
             self._arrived = self._arrived if offer is None else offer.step
             self._is_travelling = False
 
+    def jump(self, weights_P: torch.Tensor, own_P: torch.Tensor | None) -> None:
+        """Make these weights the common model, and forget all that belongs to the former one.
+
+        Args:
+            weights_P: in main memory, with the same bits on all ranks.
+            own_P: what the worker's weights were when it jumped, so that it keeps the steps since.
+                With None, it gets the common model at its next merge.
+        """
+        correction = weights_P[self.part].to(self._theta.dtype, copy=True)
+        with self._lock:
+            self._theta.copy_(self._to_theta(correction))
+            if own_P is not None:
+                correction.sub_(own_P[self.part])
+            self._correction = self._to_theta(correction)
+            self._replaces_weights = own_P is None
+            self._sums = []
+            self._errors = {}
+            self._offer = None
+            self._offered = 0
+
     def _codes_of(self, comm: Comm, offer: Offer) -> tuple[Codes, torch.Tensor | None]:
         """The offer's codes, and memory of the fragment's size that is free from now on."""
         values = offer.values.wait(comm)
@@ -223,9 +245,10 @@ class Fragment:
                 self._correction[piece].add_(change)
 
     def _beside_theta(self, coded: Codes) -> Codes:
-        if not self._is_on_device:
-            return coded
-        return Codes(*(copied_to(buffer, self._theta.device) for buffer in coded))
+        return Codes(*map(self._to_theta, coded))
+
+    def _to_theta(self, x: torch.Tensor) -> torch.Tensor:
+        return copied_to(x, self._theta.device) if self._is_on_device else x
 
 
 def _zeros(count: int, is_meta: bool) -> Codes:

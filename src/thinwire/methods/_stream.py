@@ -7,7 +7,8 @@ worker takes steps.
 
 A script may load other weights, which the ranks then do at the same step but at different times. An
 average in between would pull the first rank back for good. So a rank that finds such a jump stays
-out of the averages until all ranks have passed that step.
+out of the averages, and says so in its news. When all ranks have passed that step, a round carries
+the loaded weights in the place of the sums (`_jumps.py`).
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import math
+import threading
 from collections.abc import Iterator, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, NamedTuple, cast
@@ -23,15 +25,18 @@ import torch
 
 from thinwire import collectives
 from thinwire._base.flat import digest
+from thinwire._base.observing import tell
 from thinwire.compress.few_bits import prepare_few_bits
 from thinwire.errors import DeadlineError, ThinwireError
-from thinwire.methods._edits import EditWatch
+from thinwire.methods._edits import Edit, EditWatch
 from thinwire.methods._fragments import Fragment, has_room, parts_of
+from thinwire.methods._jumps import Jump, agree_on_jump
 from thinwire.methods.meetings import HasPlace
 from thinwire.methods.outer import outside
 from thinwire.wire._survivors import among_survivors, living_ranks, lost_ranks, post_to_all
 from thinwire.wire.base import ANY, Arrival, Comm, Task
 from thinwire.wire.packet import Packet
+from thinwire.wire.staging import HostCopy
 from thinwire.worker import Worker
 
 if TYPE_CHECKING:
@@ -49,6 +54,10 @@ _COMPILED_FROM = 1 << 14
 _LONGEST_HOLD = 0.05
 """Seconds. A longer collective waits for another rank, which may be waiting for an average."""
 
+_JUMP_STEPS = 10
+"""An edit is a jump from so many times a step's change, or from as many as a round has steps. A
+smaller one is rounded no worse than the steps are."""
+
 _serial = itertools.count()
 """Names the streams of a process. After a restart, the last one may still be ending its round."""
 
@@ -62,6 +71,9 @@ class _News(NamedTuple):
         work: the worker's steps, each weighted by its share of a step's samples.
         step: the global step that a script's worker has completed.
         has_ended: whether the worker offers nothing any more.
+        jumped_at: the global step of a jump on which the ranks have yet to agree, or 0.
+        is_ending: whether the worker has taken its last step since.
+        is_overdue: whether it can take no further one until they agree.
     """
 
     round: float
@@ -69,6 +81,28 @@ class _News(NamedTuple):
     work: float = 0.0
     step: float = 0.0
     has_ended: float = False
+    jumped_at: float = 0.0
+    is_ending: float = False
+    is_overdue: float = False
+
+    @property
+    def packet(self) -> Packet:
+        """Only the news of a jump have the last three numbers."""
+        return _packet(*(self if self.jumped_at else self[:-3]))
+
+
+class _Settled(NamedTuple):
+    """The last jump that the task has given to the fragments.
+
+    Attributes:
+        step: its global step.
+        number: this worker's last jump that is settled by it; see `Jump`.
+        warning: see `Agreement`.
+    """
+
+    step: float = 0.0
+    number: int = 0
+    warning: str = ""
 
 
 def _packet(*numbers: float) -> Packet:
@@ -78,6 +112,14 @@ def _packet(*numbers: float) -> Packet:
 def _numbers_in(arrival: Arrival) -> list[float]:
     assert arrival.packet is not None
     return arrival.packet.buffers[0].tolist()
+
+
+def _is_jump_due(news: Sequence[_News]) -> bool:
+    """Whether some rank has jumped, and the others have had their turn to do likewise."""
+    jumped_at = max(message.jumped_at for message in news)
+    have_passed = all(x.has_ended or x.is_ending or x.step >= jumped_at for x in news)
+    # With batches on demand, a rank may wait in a barrier without having reached that step.
+    return jumped_at > 0 and (have_passed or any(message.is_overdue for message in news))
 
 
 def rounds_of(w: Worker) -> int:
@@ -90,6 +132,15 @@ def averaged_step(w: Worker, rank: int) -> float:
     """The global step up to which another rank's updates are in the common model, roughly."""
     stream = w.under_way.get(_KEY)
     return w.steps if stream is None else stream._averaged_steps.get(rank, stream._first_step)
+
+
+def last_jump(w: Worker) -> tuple[float, bool]:
+    """The global step of the last jump that this worker's weights have made, or 0, and whether they
+    have got the ranks' agreement on it."""
+    stream = w.under_way.get(_KEY)
+    if not isinstance(stream, Stream):
+        return 0.0, True
+    return (stream._merged.step, True) if stream._jump is None else (stream._jump.step, False)
 
 
 @contextlib.contextmanager
@@ -123,12 +174,16 @@ class Stream:
         self._num_fragments = num_fragments
         self._min_steps = min_steps
         self._theta = w.remember_model("theta", on_host=True)
+        self._dtype = w.params.dtype
         self._others = [rank for rank in range(w.size) if rank != w.rank]
         self._fragments: list[Fragment] = []
         self._task: Task | None = None
         self._line: Comm | None = None
         self._name = ""
-        self._edits = EditWatch()
+        # Only a script can edit the weights.
+        is_script = isinstance(w.replica, HasPlace)
+        self._edits = EditWatch(w.layers, w.params.device) if is_script else None
+        self._jump_lock = threading.Lock()  # or a step could get half of a jump's fragments
         self._places = dict.fromkeys(self._others, 0.0)
         self._first_step = w.steps
         # Written by the worker.
@@ -141,12 +196,17 @@ class Stream:
         self._ahead = num_fragments
         self._held_until = 0.0
         self._global_step = 0.0
-        self._jumped_at = 0.0
+        self._jump: Jump | None = None
+        self._num_jumps = 0
+        self._is_ending = False
+        self._is_overdue = False
+        self._merged = _Settled()
+        self._warnings: set[str] = set()
         # Written by the task.
         self._round = 0
         self._heard = 0.0
         self._round_began = 0
-        self._slowest_step = 0.0
+        self._settled = _Settled()
         self._is_idle = True
         self._taken = 0
         self._speed_of_all = float(w.size)
@@ -172,7 +232,7 @@ class Stream:
 
     def begin_step(self) -> None:
         """A step's forward pass begins."""
-        if isinstance(self._w.replica, HasPlace):  # only a script can edit the weights
+        if self._edits is not None:
             self._edits.begin_step(self._w.params)
 
     def end_step(self, share: float, max_steps: int) -> None:
@@ -185,18 +245,31 @@ class Stream:
         """
         w = self._w
         if isinstance(w.replica, HasPlace):
-            if self._edits.has_jumped(w.comm):
-                self._jumped_at = w.replica.place.step
-            self._global_step = w.replica.place.step
+            self._look_for_jump(w.replica.place.step, max_steps)
+            self._global_step = w.replica.place.step  # after that, since news read it first
         self._hand_over(share)
         # After a jump, the slowest rank may need `max_steps` to get there.
-        if not self._stays_out or self._oldest() >= 2 * max_steps:
+        if self._jump is None or self._oldest() >= 2 * max_steps:
+            self._is_overdue = self._jump is not None
             self._wait_until_within(max_steps)
-        self._edits.end_step(w.params)
+        if self._edits is not None:
+            self._edits.end_step(w.params)
 
-    @property
-    def _stays_out(self) -> bool:
-        return self._slowest_step < self._jumped_at
+    def _look_for_jump(self, step: float, max_steps: int) -> None:
+        w = self._w
+        assert self._edits is not None
+        if self._steps:
+            usual_steps = self._oldest()
+        else:
+            # A script may load weights where the program restarts, as when it unfreezes layers.
+            # All that is known then is how far they are from the common model.
+            self._edits.assume_left(self._theta)
+            usual_steps = max_steps
+        edit = self._edits.find_edit(w.comm, w.params, max(usual_steps, _JUMP_STEPS))
+        if edit is not Edit.SMALL:
+            self._num_jumps += 1
+            weights = HostCopy(w.params.clone() if w.params.is_cpu else w.params)
+            self._jump = Jump(step, self._num_jumps, weights, edit is Edit.PRUNING)
 
     def _hand_over(self, share: float) -> None:
         self._steps += 1
@@ -215,7 +288,7 @@ class Stream:
         since_round = self._steps - self._round_began
         # Another worker may ask for the round up to a step sooner than this one.
         is_due = since_round + 1 >= self._min_steps or not self._is_idle
-        if is_due and not self._stays_out:
+        if is_due:
             self._offer(self._ahead)
         if since_round >= self._min_steps:
             self._ask()
@@ -223,7 +296,6 @@ class Stream:
     def _wait_until_within(self, max_steps: int) -> None:
         """Wait until fewer than so many steps of each fragment are without an average. Blocks."""
         comm, task = self._w.comm, self._task
-        self._jumped_at = 0.0
         began = None
         while task is not None and self._oldest() >= max_steps:
             began = comm.now() if began is None else began
@@ -254,6 +326,7 @@ class Stream:
     def flush(self) -> None:
         """Average the last updates, and give all workers the common model. Blocks."""
         task = self._task or self._connect()
+        self._is_ending = True
         self._wait_until_within(1)
         self._has_ended = True
         self._ask()
@@ -266,15 +339,29 @@ class Stream:
         return self._steps - min(fragment.averaged for fragment in self._fragments)
 
     def _merge(self) -> None:
+        with self._jump_lock:
+            settled = self._settled
+            if self._jump is not None and self._jump.number > settled.number:
+                return
+            self._merge_fragments()
+        self._jump = None
+        self._is_overdue = False
+        self._merged = settled
+        if settled.warning and settled.warning not in self._warnings and not self._w.rank:
+            self._warnings.add(settled.warning)
+            tell(f"after step {settled.step - 1:.0f} {settled.warning}")
+
+    def _merge_fragments(self) -> None:
         w = self._w
         arrived = [fragment for fragment in self._fragments if fragment.has_news]
         frozen = w.frozen if arrived else []
         with w.phase("merge"):
             for fragment in arrived:
-                spans = [] if self._stays_out else list(outside(fragment.part, frozen))
-                fragment.merge(w.params, spans)
+                fragment.merge(w.params, list(outside(fragment.part, frozen)))
 
     def _offer(self, count: int) -> None:
+        if self._jump is not None:
+            return
         w, first = self._w, self._taken
         with w.phase("encode"):
             for number in range(first, first + min(count, len(self._fragments))):
@@ -289,10 +376,10 @@ class Stream:
             request = _News(self._asked, is_request=True)
             self._post(self._line, request)
             if len(living_ranks(self._line)) == 1:  # no other task is left
-                cast("SocketComm", self._line).post_to_self(_packet(*request), "news")
+                cast("SocketComm", self._line).post_to_self(request.packet, "news")
 
     def _post(self, comm: Comm, news: _News) -> None:
-        post_to_all(comm, self._others, _packet(*news), "news")
+        post_to_all(comm, self._others, news.packet, "news")
 
     def _connect(self) -> Task:
         """Agree on the common model, and start the task. All workers call. Blocks."""
@@ -338,6 +425,10 @@ class Stream:
             news = self._meet(comm)
             if all(each.has_ended for each in news.values()):
                 return
+            if _is_jump_due(list(news.values())):
+                self._settle_jump(comm)
+                self._is_idle = True
+                continue
             for fragment in self._fragments:
                 if self._held_until:
                     comm.until(lambda: comm.now() >= self._held_until)
@@ -347,6 +438,31 @@ class Stream:
             self._is_idle = True
             lost = lost_ranks(comm)
             self._averaged_steps |= {r: each.step for r, each in news.items() if r not in lost}
+
+    @property
+    def _unsettled_jump(self) -> Jump | None:
+        jump = self._jump
+        return jump if jump is not None and jump.number > self._settled.number else None
+
+    def _settle_jump(self, comm: Comm) -> None:
+        """Make the loaded weights the common model. All tasks call. Blocks."""
+        jump = self._unsettled_jump
+        agreement = agree_on_jump(comm, jump, self._theta, self._dtype)
+        if agreement is None:
+            return
+        number = self._settled.number if jump is None else jump.number
+        with self._jump_lock:
+            for fragment in self._fragments:
+                fragment.jump(agreement.weights_P, agreement.own_P)
+            self._settled = _Settled(agreement.step, number, agreement.warning)
+
+    def _own_news(self, number: int) -> _News:
+        news = _News(number, False, self._work, self._global_step, self._has_ended)
+        if (jump := self._unsettled_jump) is None:
+            return news
+        return news._replace(
+            jumped_at=jump.step, is_ending=self._is_ending, is_overdue=self._is_overdue
+        )
 
     def _meet(self, comm: Comm) -> dict[int, _News]:
         """Wait until a worker asks for the next round, and return all tasks' news. Blocks."""
@@ -359,9 +475,7 @@ class Stream:
                 self._is_idle = False
                 # Before the news are read, so that a worker which ends later asks for a round.
                 self._round = number
-                news[comm.rank] = _News(
-                    number, False, self._work, self._global_step, self._has_ended
-                )
+                news[comm.rank] = self._own_news(number)
                 self._post(comm, news[comm.rank])
                 continue
             is_awaited = comm.rank in news or comm.simulated
@@ -373,7 +487,6 @@ class Stream:
             self._heard = max(self._heard, message.round)
             if not message.is_request:
                 news[arrival.src] = message
-        self._slowest_step = min(each.step for each in news.values())
         if own_work := news[comm.rank].work:
             self._speed_of_all = sum(each.work for each in news.values()) / own_work
         return news

@@ -101,6 +101,8 @@ class Runner:
         steps: done. Kept by `run` for its callback, and by whoever calls `advance`.
         error: what ended a program that was advanced.
         frozen: the model's frozen weights.
+        own_weights: set while a loop has put the ranks' mean into the parameters. Within that
+            context they have the values that the program has left there.
     """
 
     def __init__(
@@ -116,6 +118,7 @@ class Runner:
         self.steps = 0
         self.error: BaseException | None = None
         self.frozen = FrozenWeights(body.model, body.flat)
+        self.own_weights: Callable[[], contextlib.AbstractContextManager[None]] | None = None
         self._group = group
         self._program = program or method.worker
         self._fiber: Fiber | None = None
@@ -133,6 +136,13 @@ class Runner:
 
     def advance(self, answer: Any = None) -> None:
         """Run the program to the body's next pause; the last pause returns `answer`. May block."""
+        if self.own_weights is None:
+            self._advance(answer)
+        else:
+            with self.own_weights():
+                self._advance(answer)
+
+    def _advance(self, answer: Any) -> None:
         if self._fiber is None:
             self._fiber = Fiber(partial(self._program, self.worker))
         self.body.flat.pull()

@@ -12,7 +12,8 @@ tell each other their numbers of steps, and a rank that is behind takes empty st
     rank 1 takes an empty step, and the exchange ends
     rank 1 ◄── "collective 3, after 40 steps" ──  rank 0
 
-A script without collectives sends nothing. On the real wire only.
+A rank that waits here can also be woken, by one that needs its weights before it comes to the
+collective. A script without collectives sends nothing else. On the real wire only.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import msgspec
@@ -53,12 +54,14 @@ class _Notice(msgspec.Struct, array_like=True):
         arrived: whether the rank has reached it.
         steps: the steps that each loop has completed, or is sure to complete.
         current: the index of the loop that has begun a step last. The rank may wait there.
+        wakes: whether the rank only asks for the calls of `when_woken`.
     """
 
     collective: int
     arrived: bool
     steps: list[int]
     current: int = 0
+    wakes: bool = False
 
 
 class _Member:
@@ -96,8 +99,11 @@ class _Member:
         return max(self.loop.passes // self._passes_per_step - self._steps, 0)
 
 
-before_waiting: list[Callable[[], None]] = []
-"""Called when the script is about to wait for all ranks."""
+before_waiting: list[Callable[[bool], None]] = []
+"""Called when the script is about to wait for all ranks, with whether it can be woken there."""
+
+when_woken: list[Callable[[], None]] = []
+"""Called during that wait, when another rank calls `wake_waiting`."""
 
 _members: list[_Member] = []
 _undo_patch: list[Callable[[], None]] = []
@@ -134,10 +140,27 @@ def spans_all_ranks(arguments: Iterable[Any], size: int) -> bool:
     )
 
 
-def _around(name: str, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+def can_be_woken(keywords: Mapping[str, Any]) -> bool:
+    """Whether a collective of all ranks with these keywords first waits for them in `catch_up`."""
+    return bool(_undo_patch) and not _paused and _blocks(keywords)
+
+
+def wake_waiting() -> None:
+    """Wake the ranks that wait for this one before the next collective, or soon will."""
+    if _members:
+        first = _members[0]
+        notice = _Notice(first.collectives + 1, False, [], wakes=True)
+        post_to_all(first.join.task_comm(), list(first.others), packed(notice), ANSWER)
+
+
+def _blocks(keywords: Mapping[str, Any]) -> bool:
     # On an accelerator backward has a thread of its own, so not all ranks would be seen there.
-    blocks = not (kwargs.get("async_op") or inside_backward())
-    if not (blocks and spans_all_ranks((*args, *kwargs.values()), _members[0].loop.comm.size)):
+    return not (keywords.get("async_op") or inside_backward())
+
+
+def _around(name: str, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    size = _members[0].loop.comm.size
+    if not (_blocks(kwargs) and spans_all_ranks((*args, *kwargs.values()), size)):
         return plain(*args, **kwargs)
     with giving_way([member.loop.worker for member in _members]):
         catch_up()
@@ -158,9 +181,10 @@ def caught_up() -> Iterator[None]:
 
 def catch_up() -> None:
     """Bring all ranks to the same number of steps. All ranks call. Blocks."""
+    compares_steps = bool(_members) and not _paused
     for call in before_waiting:
-        call()
-    if _paused or not _members:
+        call(compares_steps)
+    if not compares_steps:
         return
     first = _members[0]
     first.collectives += 1
@@ -183,6 +207,10 @@ def catch_up() -> None:
             notice = _Notice(*unpacked(answer))
             if notice.collective != first.collectives:
                 continue  # a late answer
+            if notice.wakes:
+                for call in when_woken:
+                    call()
+                continue
             if notice.arrived:
                 arrivals[rank] = notice.steps
             elif any(step > limit for step, limit in zip(notice.steps, limits, strict=False)):

@@ -65,8 +65,11 @@ class Peers:
         self._notices = {rank: _Notice() for rank in range(comm.size) if rank != comm.rank}
         self._values: list[deque[Any]] = [deque() for _ in range(comm.size)]
         undo = patch_everywhere("torch.distributed", COLLECTIVES.split(), self._on_collective)
-        before_waiting.append(self.step_away)
-        loops[0].stops += [undo, lambda: before_waiting.remove(self.step_away)]
+        before_waiting.append(self._before_waiting)
+        loops[0].stops += [undo, lambda: before_waiting.remove(self._before_waiting)]
+
+    def _before_waiting(self, can_be_woken: bool) -> None:
+        self.step_away()
 
     def keep_near(self, lead: int) -> None:
         """Wait until no rank that can go on is more than `lead` steps behind. Blocks."""

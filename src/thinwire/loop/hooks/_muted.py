@@ -177,8 +177,7 @@ class LoopHook(AbstractHook):
 
         states = []
         for loop in self.loops:
-            with contextlib.nullcontext() if self.sharing is None else self.sharing.own():
-                snapshot = loop.runner.snapshot()
+            snapshot = loop.runner.snapshot()
             method, alike = snapshot.method, snapshot.method.only("alike")
             state = {
                 "steps": method.steps,
@@ -189,7 +188,10 @@ class LoopHook(AbstractHook):
                 "servers": kept(snapshot.own["servers"]),
             }
             if not self.method.traits.lockstep:
-                state["params"] = kept(snapshot.params)
+                if self.sharing is not None and self.sharing.showing:
+                    state["params"] = self.sharing.model.own_vector(loop)
+                else:
+                    state["params"] = kept(snapshot.params)
                 state["optimizer"] = snapshot.optimizers[0]["state"]
                 if self.method.period == 1:  # may end with a step that it had delayed
                     state["optimizer"] = kept(state["optimizer"])

@@ -20,7 +20,7 @@ from thinwire._base.advice import worded
 from thinwire._base.observing import tell
 from thinwire._base.patches import COLLECTIVES
 from thinwire._base.patching import patch_everywhere
-from thinwire.loop.core._catching_up import spans_all_ranks
+from thinwire.loop.core._catching_up import can_be_woken, spans_all_ranks
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._states import State
 from thinwire.loop.shared._sharing import Sharing
@@ -109,7 +109,7 @@ class Waits:
             return plain(*args, **kwargs)
         self.entered += 1
         self.inside_optimizer |= self._loop.state is State.IN_METHOD
-        self._sharing.before_collective()
+        self._sharing.before_collective(can_be_woken(kwargs))
         counts = between_rounds(self._loop.method, self._loop.steps) and not self._quiet
         if site := counts and _site(name, sys._getframe(1)):
             # NCCL only queues its work. A script that asks for no result isn't made to wait.

@@ -175,8 +175,7 @@ def _shared_content(content: list[Any], file: str) -> Iterator[list[Any]]:
 def _own_copies(sharing: Sharing, items: Sequence[Item]) -> dict[int, Callable[[], Any]]:
     """By the `id` of each copy of this rank's weights: how to take the same from the model anew."""
     params, tensors = dict(sharing.model.module.named_parameters()), [x.tensor for x in items]
-    with sharing.own():
-        own = sharing.model.weights().params
+    own = sharing.model.own_values(sharing.model.weights().params)
     if sharing.ranks_agree() and all(_are_shared(list(own.values()))):
         return {}
     known, origins = _are_shared(tensors), copied_from(tensors, own)

@@ -16,11 +16,12 @@ then that model plus the mean of the ranks' rounded changes, and has the same bi
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import math
 import time
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 import torch
@@ -46,6 +47,9 @@ _PATIENCE = 30.0
 """Seconds, beside three steps' time, for which a rank's script may do nothing that thinwire sees
 before the rank is given up. It may be waiting for the very file that is to be written."""
 
+_RENEWED_WAIT = 5.0
+"""Seconds after which a rank that has asked begins its wait anew."""
+
 _OWN_LOOP_PATIENCE = 2.0
 """The same for an own loop, which has no framework's long pauses between its steps."""
 
@@ -70,6 +74,9 @@ class Weights:
         edited: the share of the trained weights that the script has changed since the last step.
         bases: by name, the values of trained parameters in the method's global model.
         form: in which a parameter's difference from its base travels.
+        jumped_at: the step at which the rank last went on from loaded weights, or 0.
+        is_jumping: whether the ranks have yet to agree on those.
+        zeros: a checksum of the places of all zeros, if the script has just pruned; otherwise 0.
     """
 
     params: dict[str, torch.Tensor]
@@ -77,6 +84,9 @@ class Weights:
     edited: float = 0.0
     bases: dict[str, torch.Tensor] = field(default_factory=dict)
     form: MeanForm = "none"
+    jumped_at: float = 0.0
+    is_jumping: bool = False
+    zeros: int = 0
 
     @functools.cached_property
     def digests(self) -> dict[str, str]:
@@ -100,7 +110,7 @@ class Weights:
                 (self.bases, not lent),
             )
         )
-        return Weights(params, buffers, self.edited, bases, self.form)
+        return replace(self, params=params, buffers=buffers, bases=bases)
 
 
 @dataclass
@@ -144,7 +154,8 @@ def _find_mean(control: Control, own: Weights, last: Mean | None) -> Mean:
         return mean
     repeated = last is not None and last.sources == mean.sources
     report = [own.digests, repeated, digests_of(own.bases)]
-    tables, unchanged, bases = zip(*control.share(report, "own tensors"), strict=True)
+    report.append([own.jumped_at, own.is_jumping, own.zeros])
+    tables, unchanged, bases, edits = zip(*control.share(report, "own tensors"), strict=True)
     if last is not None and all(unchanged):
         return Mean(own, mean.sources, last.params, last.unlike, last.nbytes)
     differing = []
@@ -153,6 +164,11 @@ def _find_mean(control: Control, own: Weights, last: Mean | None) -> Mean:
         if len(versions) > 1:
             averaged = None not in versions and own.params[name].is_floating_point()
             (differing if averaged else mean.unlike).append(name)
+    if differing and (source := _only_source(edits)) is not None:
+        source_P = _copy_into_one({name: own.params[name] for name in differing}, mean.params)
+        collectives.broadcast(control.comm, source_P, source, tag="shared model")
+        mean.nbytes = source_P.nbytes
+        return mean
     # Processors that round differently may have let the global models drift apart, and under
     # `continuous` a fragment may have arrived on some ranks only.
     common = {name for name in bases[0] if all(x.get(name) == bases[0][name] for x in bases)}
@@ -166,6 +182,21 @@ def _find_mean(control: Control, own: Weights, last: Mean | None) -> Mean:
         collectives.all_reduce(control.comm, mean_P, tag="shared model")
         mean.nbytes += mean_P.nbytes
     return mean
+
+
+def _only_source(edits: Sequence[Sequence[Any]]) -> int | None:
+    """The rank whose weights all take, where a mean would be no rank's model; otherwise None.
+
+    That is so while only some ranks have weights that were loaded, or may have loaded different
+    ones. And the mean of models that were pruned in different places has lost its zeros.
+
+    Args:
+        edits: each rank's `jumped_at`, `is_jumping` and `zeros`.
+    """
+    jumped_at, is_jumping, zeros = zip(*edits, strict=True)
+    if any(is_jumping) or len(set(jumped_at)) > 1 or len(set(zeros)) > 1:
+        return jumped_at.index(max(jumped_at))
+    return None
 
 
 def _average_changes(comm: Comm, params: Mapping[str, torch.Tensor], mean: Mean) -> None:
@@ -210,12 +241,15 @@ class AveragingService:
         takes_later_steps: whether a rank that has gone on training gives its present weights. That
             suits a method which keeps averaging the models, and lets a rank run a few steps ahead.
         collectives: how many collectives the script has entered.
+        blocked_in: the number of the last one in which the rank can't publish any more.
     """
 
     def __init__(self, comm: Comm, own_loop: bool):
         self.last: Mean | None = None
         self.takes_later_steps = False
         self.collectives = 0
+        self.blocked_in = 0
+        self._is_copying = False
         self._comm = comm
         self._published: dict[Moment, Weights] = {}
         self._meeting: Moment | None = None
@@ -245,6 +279,15 @@ class AveragingService:
         copies = self._published
         later = (copies[moment] for moment in copies if self._answers(moment, meeting))
         return copies.get(meeting) or next(later, None)
+
+    @contextlib.contextmanager
+    def copying(self) -> Iterator[None]:
+        """Within, this rank copies its weights to publish them, however long that takes."""
+        self._is_copying = True
+        try:
+            yield
+        finally:
+            self._is_copying = False
 
     def publish(self, moment: Moment, own: Weights) -> None:
         """Keep a copy in main memory for the other ranks."""
@@ -279,22 +322,41 @@ class AveragingService:
         """Whether the mean after so many steps, which are this rank's last, has been found."""
         return self.last is not None or self._averaged_at == steps
 
-    def request(self, moment: Moment) -> Mean | str:
-        """The mean of all ranks' copies, this one's among them, or why there is none. Blocks."""
+    def request(self, moment: Moment, wake_others: Callable[[], None]) -> Mean | str:
+        """The mean of all ranks' copies, this one's among them, or why there is none. Blocks.
+
+        Args:
+            moment: at which this rank has published.
+            wake_others: has those ranks publish that wait for this one in a collective.
+        """
         last, own = self.last, self._published[moment]
         if last is not None and last.own.digests == own.digests and not self._meeting:
             return last
         self._requested, self._answer = moment, None
         try:
             self._send(["ask", self._comm.rank, *moment, self.collectives])
+            wake_others()
             with self._comm.phase("wait"):
-                self._comm.until(lambda: self._answer is not None or self._task.done)
+                self._wait_for_answer()
             if self._answer is None:
                 self._task.wait()
             assert self._answer is not None
             return self._answer
         finally:
             self._requested = self._answer = None
+
+    def _wait_for_answer(self) -> None:
+        """Another rank may wait for this one where thinwire doesn't see it, until its patience
+        ends. That is no deadlock, but the check would take one long wait for one. Blocks."""
+        patience_ends = time.monotonic() + self._patience + 3 * min(self._step_times)
+        while self._answer is None and not self._task.done:
+            now = time.monotonic()
+            until = now + _RENEWED_WAIT if now < patience_ends else math.inf
+            self._comm.until(
+                lambda until=until: (
+                    self._answer is not None or self._task.done or time.monotonic() > until
+                )
+            )
 
     def stop(self) -> None:
         """End the task. All ranks call, once none can ask any more."""
@@ -342,6 +404,8 @@ class AveragingService:
                 if own
                 else self._why_unavailable(moment, entered, began) or "has gone on training"
             )
+            if own is not None and own.jumped_at > moment.steps:
+                reason = "has gone on from other weights"
             reports = Control(comm).share([reason, own and own.edited], "offered")
             reasons, edited = zip(*reports, strict=True)
             if own is None or any(reasons):
@@ -359,6 +423,8 @@ class AveragingService:
 
     def _why_unavailable(self, moment: Moment, entered: int, began: float) -> str:
         """Why this rank won't publish the weights of a moment; "" while it still may."""
+        if self._is_copying:
+            return ""
         # The shorter of two steps, because one may have included the start or an evaluation.
         silence = time.monotonic() - max(began, self._seen) - 3 * min(self._step_times)
         # A rank that takes no further step may be waiting for the one that asks.
@@ -368,7 +434,7 @@ class AveragingService:
             return "has ended its training at another step"
         if self._requested not in (None, moment):
             return "evaluates or saves at another step"
-        if self.collectives > entered:
+        if self.blocked_in > entered:
             return "waits in a collective of torch.distributed"
         if silence > self._patience:
             return "is busy with something else"

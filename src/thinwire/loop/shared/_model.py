@@ -11,8 +11,10 @@ from torch import nn
 
 from thinwire.checkpoints.fingerprints import checksums, fingerprint
 from thinwire.loop.core._loop import Loop
+from thinwire.loop.shared._equalize import digests_of
 from thinwire.loop.shared._mean import Mean, Weights
 from thinwire.methods import Method
+from thinwire.methods._stream import last_jump
 
 _SMALL = 1 << 16
 """Bytes up to which a buffer is compared even if its checksum hasn't changed."""
@@ -41,28 +43,52 @@ def holds_shared_model(loop: Loop) -> bool:
 
 
 class Swap:
-    """Points parameters to other memory, since a method may be using their own in the background.
+    """Puts other values into the parameters' own memory, and keeps theirs in main memory meanwhile.
+
+    So a tensor that a script takes from a parameter, before or meanwhile, stays that parameter, and
+    a GPU holds no second model. A method's tasks never touch this memory, since they run beside the
+    script's steps.
 
     Args:
         params: the model's parameters, by name.
         values: the new values of some of them.
+
+    Attributes:
+        own: the former values, by name.
+        digests: of the new values, as the parameters hold them.
     """
 
     def __init__(self, params: Mapping[str, nn.Parameter], values: Mapping[str, torch.Tensor]):
-        self.own = {name: (params[name], params[name].data) for name in values}
-        for name, (param, own) in self.own.items():
-            param.data = torch.empty_like(own).copy_(values[name])
+        self._params = {name: params[name] for name in values}
+        self._memory = {name: params[name].data for name in values}
+        self.own = dict(values)
+        self.exchange()
+        self.digests = digests_of(self._memory)
 
-    def undo(self, keep: Iterable[str] = ()) -> None:
-        """Point to the own memory again. The parameters named in `keep` retain their values."""
-        for name in keep:
-            param, own = self.own[name]
-            if (param.dtype, param.device, param.shape) != (own.dtype, own.device, own.shape):
-                self.own[name] = param, own.to(param)  # the model was moved or cast, not trained
-            else:
-                own.copy_(param.data)
-        for param, own in self.own.values():
-            param.data = own
+    def exchange(self) -> None:
+        """Let the values in the parameters' memory and those aside change places."""
+        aside = {name: memory.to("cpu", copy=True) for name, memory in self._memory.items()}
+        for name, memory in self._memory.items():
+            memory.copy_(self.own[name])
+        self.own = aside
+
+    def undo(self) -> bool:
+        """Bring the former values back. A parameter that the script has written meanwhile keeps
+        what it has; returns whether there was one."""
+        # All are read first, since two parameters may overlap.
+        written = [name for name, x in self._memory.items() if fingerprint(x) != self.digests[name]]
+        replaced = []
+        for name, memory in self._memory.items():
+            param, own = self._params[name], self.own[name]
+            if name in written:
+                continue
+            if param.data_ptr() != memory.data_ptr():
+                if param.shape == memory.shape and torch.equal(param, memory.to(param)):
+                    param.data.copy_(own)  # the model was moved or cast, and not trained
+                else:
+                    replaced.append(name)
+            memory.copy_(own)
+        return bool(written or replaced)
 
 
 class SharedModel:
@@ -79,7 +105,8 @@ class SharedModel:
     def __init__(self, module: nn.Module, loops: Sequence[Loop]):
         self.module, self._loops = module, loops
         self.shared: OrderedDict[int, None] = OrderedDict()
-        self._swaps: list[tuple[Swap, dict[str, str]]] = []
+        self._swaps: list[Swap] = []
+        self._hidden_sample: torch.Tensor | None = None
         self._after_step: torch.Tensor | None = None
         untrained = self._untrained()
         self._initial = dict(zip(untrained, checksums(untrained.values()), strict=True))
@@ -126,19 +153,31 @@ class SharedModel:
         """These tensors, with their values in the global model if the method rounds its changes.
         Weights that the script has edited may be far from that model, and get none."""
         edited, form = self.edited(), self._loops[-1].method.mean_form
+        jumps = [last_jump(loop.worker) for loop in self._loops]
+        is_jumping = not all(is_settled for _, is_settled in jumps)
         by_id: dict[int, torch.Tensor] = {}
-        for loop in () if edited or form == "none" else self._loops:
+        for loop in () if edited or is_jumping or form == "none" else self._loops:
             if (theta_P := loop.runner.global_params) is not None:
                 for param, layer in zip(loop.flat.params, loop.flat.layers, strict=True):
                     by_id[id(param)] = theta_P[layer.start : layer.stop].view(param.shape)
         bases = {name: by_id[id(p)] for name, p in params.items() if id(p) in by_id}
-        return Weights({name: p.data for name, p in params.items()}, buffers, edited, bases, form)
+        return Weights(
+            {name: p.data for name, p in params.items()},
+            buffers,
+            edited,
+            bases,
+            form,
+            jumped_at=max(step for step, _ in jumps),
+            is_jumping=is_jumping,
+            zeros=self._pruned_zeros() if edited else 0,
+        )
 
     def _sample(self) -> torch.Tensor:
+        """Some of this rank's own weights, also while a mean is swapped in."""
+        if self._swaps and self._hidden_sample is not None:
+            return self._hidden_sample
         flat = self._loops[-1].flat
-        stride = flat.params_P.numel() // _SAMPLE | 1
-        with self.own():
-            return flat.sample(stride)
+        return flat.sample(flat.params_P.numel() // _SAMPLE | 1)
 
     def note_step(self) -> None:
         """The weights are what the training has made them. Doesn't wait for an accelerator."""
@@ -151,10 +190,17 @@ class SharedModel:
             0.0 if then is None or then.shape != now.shape else int((then != now).sum()) / len(now)
         )
 
+    def _pruned_zeros(self) -> int:
+        """See `Weights.zeros`. The script has edited the weights since `note_step`."""
+        assert self._after_step is not None
+        if not ((self._sample() == 0) & (self._after_step != 0)).any():
+            return 0
+        return hash(tuple(checksums(param.data == 0 for param in self.trained)))
+
     @property
     def digests(self) -> dict[str, str]:
         """The digests of the means that were swapped in last, by their parameters' names."""
-        return self._swaps[-1][1]
+        return self._swaps[-1].digests
 
     def note_shared(self, tensors: Iterable[torch.Tensor]) -> None:
         """Remember that all ranks have these values."""
@@ -168,8 +214,10 @@ class SharedModel:
         """Give the model the mean's parameters, and rank 0's buffers."""
         params, buffers = dict(self.module.named_parameters()), dict(self.module.named_buffers())
         with torch.inference_mode(False):
-            swap = Swap(params, mean.params)
-            self._swaps.append((swap, {name: fingerprint(params[name]) for name in swap.own}))
+            self._hidden_sample = self._sample()
+            self._swaps.append(Swap(params, mean.params))
+            for loop in self._loops:
+                loop.runner.own_weights = self._own
             for name, values in mean.own.buffers.items() if self._loops[0].comm.rank else ():
                 if name in buffers and buffers[name].shape == values.shape:
                     buffers[name].data.copy_(values)
@@ -178,20 +226,39 @@ class SharedModel:
     def swap_out(self) -> bool:
         """Undo the last `swap_in`. A parameter that the script has changed meanwhile keeps its new
         values; returns whether there was one."""
-        swap, digests = self._swaps.pop()
-        changed = [name for name, (p, _) in swap.own.items() if fingerprint(p) != digests[name]]
         with torch.inference_mode(False):
-            swap.undo(keep=changed)
+            has_changed = self._swaps.pop().undo()
             for loop in () if self._swaps else self._loops:
+                loop.runner.own_weights = None
                 loop.flat.pull()  # a checkpoint may have pulled the mean
-        return bool(changed)
+        return has_changed
+
+    def own_values(self, params: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+        """This rank's own values of these parameters, by name, also while a mean is swapped in."""
+        aside: dict[str, torch.Tensor] = {}
+        for swap in reversed(self._swaps):
+            aside |= swap.own
+        return {name: aside.get(name, param) for name, param in params.items()}
+
+    def own_vector(self, loop: Loop) -> torch.Tensor:
+        """A copy in main memory of a loop's flat vector, with this rank's own values."""
+        names = {id(param): name for name, param in self.module.named_parameters()}
+        own = self.own_values({names[id(param)]: param.data for param in loop.flat.params})
+        dtype = loop.flat.params_P.dtype
+        return torch.cat([x.to("cpu", dtype).flatten() for x in own.values()])
 
     @contextlib.contextmanager
-    def own(self) -> Iterator[None]:
-        """Within, the parameters point to this rank's own memory."""
-        with contextlib.ExitStack() as undo:
-            for swap, _ in reversed(self._swaps):
-                for param, own in swap.own.values():
-                    undo.callback(setattr, param, "data", param.data)
-                    param.data = own
+    def _own(self) -> Iterator[None]:
+        """Within, the parameters have this rank's own values. A method seldom runs while a mean is
+        swapped in, as at the beginning of a round by speed."""
+        swaps, self._swaps = self._swaps, []
+        with torch.inference_mode(False):
+            for swap in reversed(swaps):
+                swap.exchange()
+        try:
             yield
+        finally:
+            self._swaps = swaps
+            with torch.inference_mode(False):
+                for swap in swaps:
+                    swap.exchange()

@@ -38,7 +38,7 @@ from thinwire._base.fibers import inside_backward
 from thinwire._base.observing import tell
 from thinwire._base.patching import patch, substitute, this_thread
 from thinwire._base.torch_internals import version
-from thinwire.loop.core._catching_up import caught_up
+from thinwire.loop.core._catching_up import caught_up, wake_waiting, when_woken
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._model_hooks import add_forward_pre_hook, add_state_dict_hook
 from thinwire.loop.hooks._wrappers import asked_by_thinwire
@@ -53,6 +53,7 @@ from thinwire.loop.shared._mean import (
     find_mean,
 )
 from thinwire.loop.shared._model import SharedModel, always_equal, holds_shared_model
+from thinwire.loop.shared._rare_passes import RarePasses
 from thinwire.methods import Continuous
 from thinwire.units import format_size
 
@@ -78,14 +79,13 @@ class Sharing:
     Attributes:
         state: see the diagram.
         loop: the last of the loops, whose steps and connections count.
-        own: see `SharedModel.own`.
         resumable_at: the step at which an own loop has last called `tw.state_dict()`.
         saved: the step whose mean the script has last saved or changed, and the mean's digests.
     """
 
     def __init__(self, module: nn.Module, loops: Sequence[Loop], undo: contextlib.ExitStack):
         self.state, self.model = View.OWN, SharedModel(module, loops)
-        self.loop, self._loops, self.own = loops[-1], loops, self.model.own
+        self.loop, self._loops = loops[-1], loops
         self._hooked = hooked = self.loop.inside_ddp
         served = not self.loop.comm.simulated and (hooked or self.loop.method.steps_together)
         self._service = AveragingService(self.loop.comm, own_loop=not hooked) if served else None
@@ -100,6 +100,7 @@ class Sharing:
         self._num_collectives = [0, 0]  # after the step before the last, and after the last
         self._epoch_began = self._trains_in_train_mode = False
         self._last_use: dict[str, tuple[int, bool]] = {}
+        self._passes_without_grad = RarePasses()
         self._final: Weights | None = None
         for loop in loops:
             loop.before_step.append(self._before_step)
@@ -113,6 +114,8 @@ class Sharing:
             undo.callback(add_state_dict_hook(module, self._on_state_dict))
         if served:
             undo.callback(patch("torch.utils.data.DataLoader.__iter__", self._on_epoch))
+            when_woken.append(self._publish_and_block)
+            undo.callback(when_woken.remove, self._publish_and_block)
 
     @property
     def showing(self) -> bool:
@@ -234,7 +237,7 @@ class Sharing:
 
     def _publish(self) -> None:
         if self._service is not None and self.local and not self.showing:
-            with torch.inference_mode(False):
+            with torch.inference_mode(False), self._service.copying():
                 self._service.publish(self._moment, self.model.weights().on_host())
 
     def _find_mean(self, own: Weights) -> Mean:
@@ -263,7 +266,7 @@ class Sharing:
         if self._inside_step:
             return "a training step is under way"
         self._publish()
-        answer = self._service.request(self._moment)
+        answer = self._service.request(self._moment, wake_waiting)
         if isinstance(answer, str):
             self._refusal = situation, answer
             return answer
@@ -286,6 +289,8 @@ class Sharing:
     def _after_step(self, loop: Loop) -> None:
         self._trains_in_train_mode, self._gradients = self._gradients is not None, None
         self._num_collectives = [self._num_collectives[1], 0]
+        if loop is self.loop:
+            self._passes_without_grad.after_step()
         if not always_equal(loop.method):
             if loop is self.loop:
                 self.model.note_step()
@@ -301,7 +306,11 @@ class Sharing:
         if module.training and torch.is_grad_enabled():
             self.hide()
             self._gradients = self._gradient_versions()
-        elif module.training or self.showing or not self.local or self._inside_step:
+        elif module.training:
+            # That it evaluates is a guess, so there is no warning where the mean can't be had.
+            if self._passes_without_grad.is_rare(self.loop.steps) and self.local:
+                self._request()
+        elif self.showing or not self.local or self._inside_step:
             return
         elif self._trains_in_train_mode or not torch.is_grad_enabled():
             frequent = self._used_every_step("forward")
@@ -336,15 +345,34 @@ class Sharing:
         if not self._hooked:
             self.hide()
 
-    def before_collective(self) -> None:
-        """The script is about to wait for the other ranks, of which one may be saving."""
+    def before_collective(self, can_be_woken: bool = False) -> None:
+        """The script is about to wait for the other ranks, of which one may be saving.
+
+        Args:
+            can_be_woken: whether such a rank can still have this one publish while it waits.
+        """
         self._num_collectives[1] += 1
         service, (before, now) = self._service, self._num_collectives
-        if service is not None:
-            # A collective that comes in every step must not cost a copy in every step.
-            if service.wanted(self._moment) or (now == before + 1 and not self.ranks_agree()):
-                self._publish()
-            service.collectives += 1
+        if service is None:
+            return
+        service.collectives += 1
+        # A rank may also save just after the collective. Most methods then need this very moment's
+        # weights, but one that comes in every step must not cost a copy in every step.
+        is_needed_later = not (can_be_woken and self._keeps_averaging) and now == before + 1
+        is_needed = service.wanted(self._moment) or (is_needed_later and not self.ranks_agree())
+        if self.state is View.TOGETHER:  # the parameters aren't this rank's own
+            service.blocked_in = service.collectives
+        elif is_needed:
+            self._publish_and_block()
+        elif not can_be_woken:
+            service.blocked_in = service.collectives
+
+    def _publish_and_block(self) -> None:
+        """Publish once in a collective. A request that these weights don't answer is in vain."""
+        service = self._service
+        if service is not None and service.blocked_in < service.collectives:
+            self._publish()
+            service.blocked_in = service.collectives
 
     def before_meeting(self) -> None:
         """thinwire is about to wait for the other ranks, of which one may be saving."""
@@ -476,7 +504,7 @@ class Sharing:
         if edited_unlike(edited) and edited[0] == max(edited):
             equalize(self.loop.control, final.params)  # a mean would be neither model
         with torch.inference_mode(False):
-            mean = find_mean(self.loop.control, Weights(final.params, {}))
+            mean = find_mean(self.loop.control, Weights(final.params, {}, zeros=final.zeros))
             for name, values in (final.params | mean.params).items():
                 self.model.module.get_parameter(name).data.copy_(values)
             for loop in self._loops:
