@@ -99,7 +99,11 @@ class Training:
 
     @property
     def params(self) -> torch.Tensor:
-        """All trained parameters as one flat tensor. Writing to it changes the model."""
+        """All trained parameters as one flat tensor. Writing to it changes the model.
+
+        Give a task of `comm.start` a copy. Between two steps, a script may have other values here,
+        such as the ranks' mean for an evaluation.
+        """
         return self.replica.params
 
     def apply(self, direction: torch.Tensor) -> None:
