@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import functools
 import math
+import sys
 import weakref
 from collections.abc import Callable, Sequence
 from typing import Protocol
@@ -23,12 +24,34 @@ stages them in pieces."""
 
 _pinned: dict[int, int] = {}
 
-_sources: dict[torch.Event, torch.Tensor] = {}
+_sources: dict[_Event, torch.Tensor] = {}
 """Pinned memory that an accelerator has yet to read. It counts as in use until then."""
 
 
 class _Waiter(Protocol):
     def until(self, ready: Callable[[], bool], /) -> object: ...
+
+
+class _Event:
+    """Marks what the present stream of a device has queued so far. Any thread may drop it."""
+
+    def __init__(self, device: torch.device):
+        self._device = device
+        self._event = torch.Event(device)
+        self._event.record(torch.accelerator.current_stream(device))
+
+    def query(self) -> bool:
+        return self._event.query()
+
+    def synchronize(self) -> None:
+        self._event.synchronize()
+
+    def __del__(self) -> None:
+        # torch destroys an event on its GPU, and then returns to the thread's. In a thread that has
+        # chosen none, that is the first GPU, and opening it would take some hundred megabytes.
+        if self._device.type == "cuda" and self._device.index and not sys.is_finalizing():
+            with torch.cuda.device(self._device):
+                vars(self).clear()
 
 
 def on_accelerator(x: torch.Tensor) -> bool:
@@ -91,7 +114,7 @@ class HostCopy:
             buffer.copy_(x.detach(), non_blocking=queued) if on_accelerator(x) else x
             for x, buffer in zip(tensors, buffers, strict=True)
         )
-        self._event = _recorded(device) if queued and device is not None else None
+        self._event = _Event(device) if queued and device is not None else None
 
     def has_arrived(self) -> bool:
         """Whether `wait` would return at once."""
@@ -136,7 +159,7 @@ def to_device(x: torch.Tensor, device: torch.device) -> torch.Tensor:
         return x.to(device)
     copy = x.to(device, non_blocking=True)
     if id(x.untyped_storage()) in _pinned:
-        _sources[_recorded(device)] = x
+        _sources[_Event(device)] = x
     return copy
 
 
@@ -145,9 +168,3 @@ def copied_to(x: torch.Tensor, device: torch.device) -> torch.Tensor:
     if device.type in ("cpu", "mps"):
         return x.to(device, copy=True)
     return to_device(_buffer(x.shape, x.dtype, may_pin=True).copy_(x), device)
-
-
-def _recorded(device: torch.device) -> torch.Event:
-    event = torch.Event(device)
-    event.record(torch.accelerator.current_stream(device))
-    return event
