@@ -11,6 +11,11 @@ from thinwire._base import log
 from thinwire._base.torch_internals import BEFORE_2_7
 from thinwire.errors import InputError
 
+_ASKING = "a function that not all kinds of GPU have"
+
+_before_backward: dict[torch.device, int] = {}
+"""The most bytes that a GPU has held when a backward pass began under `cudnn.benchmark`."""
+
 
 def current_accelerator(check_available: bool = False) -> torch.device | None:
     """The accelerator that torch is built for. With `check_available`, only if there is one."""
@@ -82,7 +87,75 @@ def spare_memory(device: torch.device, peak: int | None = None) -> int:
         if fraction := getattr(module, "get_per_process_memory_fraction", None):
             total = module.get_device_properties(device).total_memory
             within_reach = min(within_reach, int(fraction(device) * total))
-        return within_reach - (module.max_memory_allocated(device) if peak is None else peak)
+        return within_reach - (_peak_so_far(device) if peak is None else peak)
     except Exception as error:
-        log.tolerated("a function that not all kinds of GPU have", error)
+        log.tolerated(_ASKING, error)
         return 0
+
+
+def note_activations(device: torch.device) -> None:
+    """A backward pass is about to begin, so the GPU holds what the forward pass has kept."""
+    if device.type == "cuda" and torch.backends.cudnn.benchmark:
+        held = torch.cuda.memory_allocated(device)
+        _before_backward[device] = max(_before_backward.get(device, 0), held)
+
+
+def _peak_so_far(device: torch.device) -> int:
+    """The process's peak, without the workspaces that `cudnn.benchmark` has only tried.
+
+    Those fill most of the free memory, and torch empties its cache after each. The cache holds all
+    other peaks, except for the activations of a backward pass in which it was emptied.
+    """
+    module = torch.get_device_module(device)
+    peak = module.max_memory_allocated(device)
+    if device not in _before_backward:
+        return peak
+    return min(peak, module.memory_reserved(device) + _before_backward[device])
+
+
+class TrainingPeak:
+    """The most that a GPU's tensors take from now on, as far as `note` has seen.
+
+    torch's own peak may stem from before the training, and isn't reset since scripts read it. While
+    it stands, the allocator's cache tells instead, which grows to hold each peak and then stays.
+
+    Attributes:
+        size: In bytes. None if the device doesn't tell.
+    """
+
+    def __init__(self, device: torch.device):
+        self.size: int | None = None
+        self._device = device
+        self._earlier = 0
+        if device.type == "cpu":
+            return
+        with log.tolerating(_ASKING):
+            self._module = torch.get_device_module(device)
+            self._leave_out_peak()
+            self.size = 0
+
+    def pass_over(self) -> None:
+        """What has run since the last `note` was untypical, so a peak that it has set is none."""
+        if self.size is not None:
+            with log.tolerating(_ASKING):
+                self._leave_out_peak()
+
+    def _leave_out_peak(self) -> None:
+        peak = self._module.max_memory_allocated(self._device)
+        if peak != self._earlier:
+            self._earlier = peak
+            if spare_memory(self._device, peak) < peak:  # the cache may still hold that peak
+                self._module.empty_cache()
+
+    def note(self) -> None:
+        """Call this around passes, since a script may empty the cache between them."""
+        if self.size is None:
+            return
+        try:
+            peak = self._module.max_memory_allocated(self._device)
+            if peak == self._earlier:
+                peak = min(peak, self._module.memory_reserved(self._device))
+            self.size = max(self.size, peak)
+        except Exception as error:
+            log.tolerated(_ASKING, error)
+            self.size = None

@@ -7,9 +7,8 @@ from typing import Any
 
 import torch
 
-from thinwire._base.devices import spare_memory
+from thinwire._base.devices import TrainingPeak, spare_memory
 from thinwire.share import _time
-from thinwire.share._script.devices import TrainingPeak
 from thinwire.share._script.random import generator_digests
 from thinwire.share._script.trees import tensors_of
 

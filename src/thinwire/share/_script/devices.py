@@ -72,42 +72,6 @@ def is_out_of_memory(error: Exception) -> bool:
     return isinstance(error, torch.OutOfMemoryError | MemoryError) or any(x in text for x in signs)
 
 
-class TrainingPeak:
-    """The most that a GPU's tensors take from now on, as far as `note` has seen.
-
-    torch's own peak may stem from before the training, and isn't reset since scripts read it. While
-    it stands, the allocator's cache tells instead, which grows to hold each peak and then stays.
-
-    Attributes:
-        size: In bytes. None if the device doesn't tell.
-    """
-
-    def __init__(self, device: torch.device):
-        self.size: int | None = None
-        self._device = device
-        if device.type == "cpu":
-            return
-        with log.tolerating(_ASKING):
-            self._module = torch.get_device_module(device)
-            self._earlier = self._module.max_memory_allocated(device)
-            if spare_memory(device) < self._earlier:  # the cache may still hold that peak
-                self._module.empty_cache()
-            self.size = 0
-
-    def note(self) -> None:
-        """Call this around passes, since a script may empty the cache between them."""
-        if self.size is None:
-            return
-        try:
-            peak = self._module.max_memory_allocated(self._device)
-            if peak == self._earlier:
-                peak = min(peak, self._module.memory_reserved(self._device))
-            self.size = max(self.size, peak)
-        except Exception as error:
-            log.tolerated(_ASKING, error)
-            self.size = None
-
-
 def forbid_spilling(device: torch.device) -> None:
     """Have a full GPU raise an error. Windows' driver would go on in main memory, far slower."""
     if device.type == "cpu" or not has_windows_drivers():

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 
 import torch
 
-from thinwire._base.devices import spare_memory
-from thinwire.share._script.devices import TrainingPeak, allocated_memory
+from thinwire._base.devices import TrainingPeak, spare_memory
+from thinwire.share._script.devices import allocated_memory
 
 _FOR_WAITING = 2
 """Copies of the trained weights for a pass that waits: its own weights, and its gradient."""
