@@ -7,10 +7,11 @@ a fair estimate. Anything larger is the lost rank's own data, such as its predic
 from __future__ import annotations
 
 import contextlib
+import math
 import pickle
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 import torch
 
@@ -21,6 +22,22 @@ FEW = 8
 
 on_estimate: list[Callable[[], None]] = []
 """Called, by any thread, whenever a script gets an estimate."""
+
+
+class Total(NamedTuple):
+    """An estimate of all ranks' total, from a sum or from a gather that a script may add up.
+
+    Attributes:
+        excess: the estimate over the survivors' own total.
+        is_count: whether it holds a whole number above 1 from each survivor, as of tokens.
+    """
+
+    excess: float
+    is_count: bool
+
+
+on_total: list[Callable[[Total], None]] = []
+"""Called, by any thread, whenever a script gets such an estimate."""
 
 
 class Repeats:
@@ -97,7 +114,10 @@ def gathered(
     if lost and sizes != {1}:
         refuse(name, lost[0])
     # An integer may be an index or a size, of which a mean could be one that no rank has.
-    return _filled(parts, by_mean=present[0].is_floating_point())
+    filled = _filled(parts, by_mean=present[0].is_floating_point())
+    if lost:
+        _note_total(present, filled)
+    return filled
 
 
 def summands(name: str, parts: Sequence[torch.Tensor | None], op: str) -> list[torch.Tensor]:
@@ -105,7 +125,22 @@ def summands(name: str, parts: Sequence[torch.Tensor | None], op: str) -> list[t
     lost, present = _split(parts)
     if lost and (len(present[0]) > FEW or _has_slots(parts)):
         refuse(name, lost[0])
-    return _filled(parts, by_mean=op in ("SUM", "AVG") and present[0].dtype != torch.bool)
+    is_sum = op in ("SUM", "AVG") and present[0].dtype != torch.bool
+    filled = _filled(parts, by_mean=is_sum)
+    if lost and is_sum:
+        _note_total(present, filled)
+    return filled
+
+
+def _note_total(present: Sequence[torch.Tensor], filled: Sequence[torch.Tensor]) -> None:
+    if present[0].is_complex():
+        return
+    values = torch.stack([part.reshape(-1) for part in present]).double()
+    is_count = ((values > 1) & (values == values.round())).all(0).any()
+    excess = float(torch.stack(list(filled)).double().abs().sum() / values.abs().sum())
+    if math.isfinite(excess):
+        for call in on_total:
+            call(Total(excess, bool(is_count)))
 
 
 def _split(parts: Sequence[torch.Tensor | None]) -> tuple[list[int], list[torch.Tensor]]:

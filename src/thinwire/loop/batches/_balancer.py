@@ -51,6 +51,12 @@ _INTERVAL = 1.0
 _TRIAL_STEPS = 10
 """Unequal steps that end the trial. Many scripts do something of their own in every tenth."""
 
+_UNCLEAR_STEPS = 50
+"""Unequal steps for which SGD bears equal weights. If the loss is a mean, they add 4 % to the
+final loss at shares of 3:1, and 11 % at 7:1. Its kind usually shows within twenty steps."""
+
+_UNCLEAR = "the ranks' losses don't show whether they are means or sums, which SGD's weights need"
+
 _FIRST_TRIES = 3
 """First reports that may come without times, because an epoch or an evaluation has interrupted."""
 
@@ -85,7 +91,7 @@ class Balancer:
         meetings: those of the present stage.
         reporter: writes this rank's reports.
         loss: the kind of the script's loss.
-        grown_loss: shows that kind at a takeover, if it is still unknown then.
+        grown_loss: shows how a takeover has changed the loss.
         obstacle: what the ranks have found that rules out any other batches than DDP's.
         is_active: whether the ranks still meet.
     """
@@ -119,6 +125,7 @@ class Balancer:
         self._tries = 0
         self._has_tried = False
         self._has_cautioned = False
+        self._has_told_unclear = False
         self._rates_were_equal = False
         self._is_over = False
 
@@ -169,7 +176,7 @@ class Balancer:
         """The methods take the survivors' mean, although their batches hold all ranks' samples."""
         survivors = sum(size > 0 for size in row.sizes) / len(row.sizes)
         if self.loss.kind == "sum" or (self.loss.kind is None and self.grown_loss.is_sum):
-            return survivors
+            return survivors * self.grown_loss.divided_by
         if self.hook.closed or takes_local_steps(self.hook.method):
             return 1.0
         return survivors * row.factor(self.hook.comm.rank)
@@ -295,8 +302,19 @@ class Balancer:
         if tried >= _TRIAL_STEPS or (tried and not self._sizes):
             self._trial.end()
             self._feed.allowed_skips = 2
+        if tried >= _UNCLEAR_STEPS and self._lacks_weights():
+            if not self._fixed:
+                self._end_with(_UNCLEAR, reports, timings)
+                return
+            if not self._has_told_unclear:  # a small GPU may need the fixed shares
+                self._has_told_unclear = True
+                self._say(f"{_UNCLEAR}. If the loss is a mean, {EQUAL_FLAG} trains better")
         self._weigh_updates()
         self._plan_next(reports, timings, has_changed=self._sizes != before)
+
+    def _lacks_weights(self) -> bool:
+        is_linear = isinstance(self.meetings.optimizer, torch.optim.SGD)
+        return is_linear and bool(self._sizes) and self.loss.kind is None
 
     def _use_fixed(self, reports: Sequence[Report], is_new: bool) -> None:
         assert self._fixed is not None

@@ -77,7 +77,7 @@ class Feed:
         allowed_skips: batches of a new size that may be skipped, as a script skips bad ones.
         ahead: the most rows that were lately drawn before their step had ended.
         shapes_vary: whether the inputs' sizes have depended on more than their number of samples.
-        largest: the largest batch that this rank has trained on.
+        num_requests: how often a loader has been asked for a batch.
         lost: returns the lost ranks whose samples the others take over.
     """
 
@@ -95,7 +95,7 @@ class Feed:
         self.allowed_skips = 0
         self.ahead = 0
         self.shapes_vary = False
-        self.largest = 0
+        self.num_requests = 0
         self.lost: Callable[[], Sequence[int]] = tuple
         self._rank = rank
         self._size = size
@@ -247,6 +247,7 @@ class Feed:
 
     def _deliver(self, plain: Callable[[Any], Any], iterator: Any) -> Any:
         one_pass = self._pass_of(iterator)
+        self.num_requests += 1
         if self._active[-1:] != [one_pass]:
             self._active = [*self._active[-1:], one_pass]
         self._check_skips(one_pass)
@@ -373,19 +374,21 @@ class Feed:
         row = self.row
         assert row is not None
         own = row.sizes[self._rank]
-        self.largest = max(self.largest, own)
         values = sum(tensor.numel() for tensor in tensors)
         if self._values_a_sample is None:
             self._values_a_sample = Fraction(values, own)
         self.shapes_vary |= not values or Fraction(values, own) != self._values_a_sample
 
-    def on_backward(self) -> None:
-        """The present row has been trained on."""
+    def on_backward(self) -> bool:
+        """The present row has been trained on. Returns whether that is its first backward pass."""
+        is_first = False
         if self.current is not None:
+            is_first = self.current.trained <= self.current.current
             self.current.trained = self.current.current + 1
         if (row := self.row) is not None:
             self._trained_sizes.add(row.sizes[self._rank])
             self._skipped_before = 0
+        return is_first
 
     def on_step(self) -> None:
         """An optimizer step has ended."""

@@ -35,10 +35,11 @@ class LossKind:
     def __init__(self) -> None:
         self.kind: Literal["mean", "sum"] | None = None
         self._scale = 0.0
+        self._have_differed = False
         # What the smaller batch's loss exceeds that of a sum by: as a mean would, and as it does.
         self._batches: deque[tuple[float, float]] = deque(maxlen=_KEPT_BATCHES)
 
-    def add(self, sizes: Sequence[int], losses: Sequence[float]) -> None:
+    def add(self, sizes: Sequence[float], losses: Sequence[float]) -> None:
         """Take in each rank's samples and the size of its loss in one global batch.
 
         >>> loss = LossKind()
@@ -56,7 +57,9 @@ class LossKind:
         weight = (1 - ratio) / self._scale  # nearly equal sizes say little
         self._batches.append((weight * (1 - ratio) * large, weight * (small - ratio * large)))
         self._scale += _SMOOTHING * (small + large - self._scale)
-        if len(self._batches) >= _LEAST_BATCHES:
+        # Losses that are always equal are the script's sum over the ranks, and hide the ranks' own.
+        self._have_differed |= small != large
+        if self._have_differed and len(self._batches) >= _LEAST_BATCHES:
             self._judge()
 
     def _judge(self) -> None:

@@ -41,6 +41,7 @@ class Meetings:
         post_at: the step after which the reports are posted, counted from the stage's start.
         read_at: the step in which they are read.
         steps_before: the steps before this stage, or before a resume.
+        optimizer: that of the steps; None on DDP's buckets before the first.
         timer: has the times of the steps before the report.
     """
 
@@ -61,7 +62,7 @@ class Meetings:
         self._on_meeting = on_meeting
         self._on_end = on_end
         self._loop = hook.loops[0] if hook.loops else None
-        self._optimizer = self._loop and self._loop.optimizer
+        self.optimizer = self._loop and self._loop.optimizer
         self._gather = Control(hook.comm).gather("shares")
         self._device = next(hook.model.parameters()).device
         self._steps = 0  # on DDP's buckets
@@ -143,6 +144,8 @@ class Meetings:
 
     def _after_step(self) -> None:
         is_usual = self._reporter.end_step()
+        if self._is_active:
+            self._reporter.memory.end_step(self._device)
         if self._is_active and not self._is_posted and self._time_from <= self._count:
             self._wait_for_device()
             if not is_usual:
@@ -153,7 +156,7 @@ class Meetings:
     def _on_any_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         """On DDP's buckets all ranks are in lockstep, and nothing is under way after a step."""
         if self._reporter.is_inside_step:
-            self._optimizer = optimizer
+            self.optimizer = optimizer
             self._steps += 1
             self._after_step()
             if self._is_active and self._is_posted and self._count >= self.read_at:
@@ -192,9 +195,9 @@ class Meetings:
 
     def _rates(self) -> list[float] | None:
         # A script may leave out its scheduler's step where its GradScaler has skipped.
-        if self._optimizer is None or (self._loop and self._loop.decisions.skipped):
+        if self.optimizer is None or (self._loop and self._loop.decisions.skipped):
             return None
-        return [float(group.get("lr") or 0.0) for group in self._optimizer.param_groups]
+        return [float(group.get("lr") or 0.0) for group in self.optimizer.param_groups]
 
     def _meet(self, is_over: bool) -> None:
         with self._aside(), self._comm.phase("wait"):

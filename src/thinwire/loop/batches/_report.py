@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import statistics
 from collections import deque
 from typing import Any
 
@@ -11,7 +12,7 @@ from torch import nn
 
 from thinwire.loop.batches._feed import Feed, has_batch_norm
 from thinwire.loop.batches._passes import Row
-from thinwire.loop.batches._room import Room, room_on
+from thinwire.loop.batches._room import Room, RoomMeter
 from thinwire.loop.batches._sizes import Sizes, Timing
 from thinwire.tasks.fingerprint import data_fingerprint
 
@@ -20,6 +21,10 @@ BATCH_NORM_LEAST = 8
 
 _KEPT_LOSSES = 16
 """Batches whose losses a report holds. They stay on their device until then."""
+
+_KEPT_STEPS = 8
+"""Steps that show how many batches a step usually has. One that follows a skipped step has that
+step's batches too, and an epoch's last may have fewer."""
 
 
 class Report(msgspec.Struct, kw_only=True):
@@ -33,7 +38,7 @@ class Report(msgspec.Struct, kw_only=True):
         least: the smallest size that its model bears.
         reach: a position that its loader hasn't drawn up to.
         position: that of the row which it has trained last.
-        rows_a_step: the batches of its last step.
+        rows_a_step: the batches that its steps usually have.
         unequal_steps: how many steps it has taken with unequal batches.
         is_new: whether its loader is another one than the ranks have compared.
         offset: the position at which its present pass has begun.
@@ -80,6 +85,7 @@ class Reporter:
         compares: whether the reports hold the order and the data, which take time to find.
         compared: the batch sampler whose data the ranks have compared.
         applied_at: see `Report`.
+        memory: measures the room.
     """
 
     def __init__(self, feed: Feed):
@@ -90,9 +96,10 @@ class Reporter:
         self.compares = False
         self.compared: Any = None
         self.applied_at = 0
+        self.memory = RoomMeter()
         self._feed = feed
         self._rows: list[Row | None] = []  # of the step under way
-        self._rows_a_step = 1
+        self._row_counts: deque[int] = deque(maxlen=_KEPT_STEPS)
         self._unequal_steps = 0
         self._is_interrupted = False
         self._was_interrupted = False
@@ -107,6 +114,8 @@ class Reporter:
         """
         self.is_inside_step = True
         self._is_interrupted |= is_elsewhere
+        if is_elsewhere:
+            self.memory.pass_over()
         if is_new_row:
             self._rows.append(self._feed.row)
 
@@ -128,13 +137,19 @@ class Reporter:
         # What comes in every step, such as a pass without gradients, belongs to the step.
         is_interrupted = self._is_interrupted and not self._was_interrupted
         self._was_interrupted, self._is_interrupted = self._is_interrupted, False
-        self._rows_a_step = max(self._rows_a_step, len(rows))
+        if rows:
+            self._row_counts.appendleft(len(rows))
         self._unequal_steps += any(row.is_divided for row in rows)
-        if is_interrupted or 0 < len(rows) < self._rows_a_step:
+        if is_interrupted or len(rows) not in (0, self._rows_a_step):
             return False
         if self.sizes:
             return all(row.sizes == self.sizes for row in rows)
         return all(row.is_full and not row.is_divided for row in rows)
+
+    @property
+    def _rows_a_step(self) -> int:
+        """Of equally frequent numbers, the latest."""
+        return statistics.mode(self._row_counts or [1])
 
     def end_training(self) -> None:
         """The script's loop has ended, and so has left the batches that it still holds."""
@@ -172,7 +187,7 @@ class Reporter:
             applied_at=self.applied_at,
             data=data,
             rates=rates,
-            room=room_on(next(model.parameters()).device, feed.largest),
+            room=self.memory.room(next(model.parameters()).device),
             shapes_vary=feed.shapes_vary,
             losses=losses,
         )

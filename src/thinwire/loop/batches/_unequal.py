@@ -15,12 +15,14 @@ from __future__ import annotations
 import contextlib
 import os
 import weakref
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from thinwire._backend import estimates
 from thinwire._base.fibers import inside_backward
 from thinwire._base.observing import tell
 from thinwire._base.parts import Parts
@@ -55,6 +57,9 @@ _OUTPUT = "an output of the model that thinwire trains"
 
 _SEVERAL_MODELS = "the script trains several models"
 
+_KEPT_NUMBERS = 16
+"""Single numbers of the script's collectives among which its loss is looked for."""
+
 
 class UnequalBatches:
     """Watches a process from before the script's first line. Its owner tells it of each DDP model,
@@ -83,6 +88,8 @@ class UnequalBatches:
         self._suspect = ""
         self._has_evaluated = False
         self._is_own_loss = False
+        # Between a forward and a backward pass: what collectives overwrite, and its earlier value.
+        self._overwritten: deque[tuple[torch.Tensor, torch.Tensor]] | None = None
         self._reshaping = contextlib.ExitStack()
         self._checked_shapes = False
         self._length_read: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
@@ -92,6 +99,8 @@ class UnequalBatches:
         self._feed.watch(self.undo)
         schedule_watchers.append(self._on_schedule)
         self.undo.callback(schedule_watchers.remove, self._on_schedule)
+        estimates.on_total.append(self._on_total)
+        self.undo.callback(estimates.on_total.remove, self._on_total)
         self._sampler_length = SamplerLength(self._on_length, self.undo)
         self.undo.callback(patch("torch.autograd.backward", self._on_backward))
         self.undo.callback(watch_losses(self._on_loss))
@@ -121,6 +130,7 @@ class UnequalBatches:
             self._feed.on_evaluation()
             return
         balancer = self._balancer_for(ddp)
+        self._overwritten = deque(maxlen=_KEPT_NUMBERS)
         is_elsewhere = self._has_evaluated or self._feed.is_elsewhere
         is_new_row = self._feed.on_forward([*args, kwargs])
         if balancer is not None and balancer.is_active:
@@ -238,17 +248,34 @@ class UnequalBatches:
             return ()
         return () if self.why_no_takeover() else lost
 
+    def _on_total(self, total: estimates.Total) -> None:
+        if self._balancer is not None:
+            self._balancer.grown_loss.on_total(total, self._feed.num_requests)
+
     # The weight of a gradient.
 
     def _on_backward(self, plain: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         if inside_backward():  # a checkpointed layer's pass has the weight in its gradients
             return plain(*args, **kwargs)
-        self._feed.on_backward()
-        tensors = args[0] if args else kwargs["tensors"]
-        balancer = self._balancer
+        is_first = self._feed.on_backward()
         self._is_own_loss = False
-        if balancer is None or not self._is_divided:
+        balancer = self._balancer
+        row = self._feed.row
+        if balancer is None or row is None:
             return plain(*args, **kwargs)
+        if is_first:  # a later pass, as of a probe, may follow the sums for a log
+            balancer.grown_loss.before_backward(self._feed.num_requests)
+        if row.is_divided:
+            self._weighted_backward(balancer, plain, *args, **kwargs)
+        else:
+            plain(*args, **kwargs)
+        if balancer.is_active:
+            balancer.reporter.memory.after_backward(row.sizes[balancer.hook.comm.rank])
+
+    def _weighted_backward(
+        self, balancer: Balancer, plain: Callable[..., None], *args: Any, **kwargs: Any
+    ) -> None:
+        tensors = args[0] if args else kwargs["tensors"]
         self._is_own_loss = _comes_from(tensors, balancer.hook.model)
         if not self._is_own_loss or (weight := balancer.gradient_weight()) == 1.0:
             return plain(*args, **kwargs)
@@ -263,10 +290,29 @@ class UnequalBatches:
         return row is not None and row.is_divided
 
     def _on_loss(self, loss: torch.Tensor) -> None:
-        if self._balancer is not None and self._balancer.is_active and self._is_own_loss:
-            self._balancer.reporter.on_loss(loss)
-        if self._balancer is not None and (row := self._feed.row) and losses_are_allowed():
-            self._balancer.grown_loss.add(row, self._balancer.hook.comm.rank, loss)
+        balancer = self._balancer
+        row = self._feed.row
+        overwritten = self._overwritten or ()
+        self._overwritten = None
+        if balancer is None or row is None:
+            return
+        is_reported = balancer.is_active and self._is_own_loss
+        if not (is_reported or losses_are_allowed()):
+            return
+        # The script may sum its loss over the ranks in place, before the backward pass or after it.
+        earlier = (value for number, value in overwritten if number.data_ptr() == loss.data_ptr())
+        own_loss = next(earlier, loss).clone()
+        if is_reported:
+            balancer.reporter.on_loss(own_loss)
+        if losses_are_allowed():
+            balancer.grown_loss.add(row, balancer.hook.comm.rank, own_loss)
+
+    def _keep_value(self, tensor: object) -> None:
+        """A collective may overwrite this argument, which may turn out to be the loss."""
+        if self._overwritten is None or not isinstance(tensor, torch.Tensor):
+            return
+        if tensor.numel() == 1 and tensor.is_floating_point():
+            self._overwritten.append((tensor.detach(), tensor.detach().clone()))
 
     # What assumes equal batches.
 
@@ -315,6 +361,7 @@ class UnequalBatches:
         balancer = self._balancer
         if balancer is None:
             return plain(*args, **kwargs)
+        self._keep_value(args[0] if args else kwargs.get("tensor"))
         reporter = balancer.reporter
         if balancer.is_active and not reporter.caution and assumes_equal_sizes(name, args, kwargs):
             caution = f"the {name} at {place_in_script()} combines more than single numbers"

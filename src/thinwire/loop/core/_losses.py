@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from thinwire._base.devices import note_activations
 from thinwire._base.patching import SharedPatch
 
 
@@ -21,6 +22,7 @@ def _scale(plain: Any, scaler: torch.GradScaler, outputs: Any) -> Any:
 
 
 def _backward(plain: Any, loss: torch.Tensor, *args: Any, **kwargs: Any) -> None:
+    note_activations(loss.device)
     plain(loss, *args, **kwargs)
     for call in _losses.users if loss.numel() == 1 and not loss.is_meta else ():
         call(vars(loss).get("_unscaled", loss).detach())
@@ -33,7 +35,10 @@ _losses = SharedPatch({"torch.Tensor.backward": _backward})
 
 
 def watch_losses(call: Callable[[torch.Tensor], None]) -> Callable[[], object]:
-    """Call with each backward pass's scalar, without a GradScaler's factor; returns how to stop."""
+    """Call with each backward pass's scalar, without a GradScaler's factor; returns how to stop.
+
+    The tensor is the script's own, which it may overwrite. So copy what is read later.
+    """
     stops = _losses.add(call), scalers.add(lambda _: None)
     return lambda: [stop() for stop in stops]
 
