@@ -78,7 +78,7 @@ def test_a_silent_link_doesnt_credit_the_other_host_with_all_the_work():
 def test_planning_is_no_part_of_a_machines_time_alone_and_a_servers_bytes_count():
     comm = mock.Mock(rank=0, size=1, hosts=None, meter=Meter(), now=lambda: seconds)
     server = SimpleNamespace(sent=10**12)
-    training = mock.Mock(endpoints=tuple, params=tuple, more_bytes=int, servers=[server])
+    training = mock.Mock(comm=comm, params=tuple, servers=[server])
     progress, seconds = Progress(comm, training), 0.0
     for step in range(1, 4):
         progress.count(10)

@@ -1,6 +1,7 @@
 """`--method` on scripts without a line of thinwire: `thinwire run` under torchrun, and `launch`."""
 
 import html
+import json
 import os
 import re
 import shlex
@@ -12,6 +13,7 @@ import pytest
 import torch
 
 from thinwire.report import read_record
+from thinwire.units import parse_size
 from thinwire.wire.store import host_store
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow]
@@ -477,3 +479,119 @@ def test_a_wrong_command_line_says_what_to_type(tmp_path, line, said):
     done = thinwire(tmp_path, line)
     assert done.returncode == 2
     assert said in done.stderr
+
+
+# Two wrappers.
+
+GAN = """
+import json
+from thinwire.loop.interface import hook_of, open_hooks
+torch.distributed.init_process_group("gloo")
+def wrapped(width, out):
+    layers = nn.Linear(8, width), nn.BatchNorm1d(width), nn.ReLU(), nn.Linear(width, out)
+    return nn.parallel.DistributedDataParallel(nn.Sequential(*layers))
+models = {"maker": wrapped(64, 8), "critic": wrapped(4096, 1)}
+maker, critic = models.values()
+optimizers = {name: torch.optim.Adam(models[name].parameters(), 1e-4) for name in TRAINED}
+schedulers = {name: torch.optim.lr_scheduler.StepLR(optimizers[name], 10) for name in TRAINED}
+torch.manual_seed(rank)
+first = 1
+if os.path.exists("state.pt"):
+    state = torch.load("state.pt")
+    first = state["step"] + 1
+    for name in TRAINED:
+        models[name].module.load_state_dict(torch.load(f"{name}.pt"))
+        optimizers[name].load_state_dict(state[name][0])
+        schedulers[name].load_state_dict(state[name][1])
+
+def update(name, loss):
+    models[name].zero_grad()
+    loss.backward()
+    if name in TRAINED:
+        optimizers[name].step()
+        schedulers[name].step()
+    else:
+        for param in models[name].parameters():
+            param.data -= 1e-4 * param.grad
+
+def train_maker():
+    critic.requires_grad_(False)
+    update("maker", (critic(maker(torch.randn(16, 8))) - 1).square().mean())
+
+def train_critic():
+    critic.requires_grad_(True)
+    scores = critic(torch.cat([torch.randn(16, 8), maker(torch.randn(16, 8)).detach()]))
+    update("critic", (scores[:16] - 1).square().mean() + scores[16:].square().mean())
+
+def save(step):
+    for name in ORDER:
+        torch.save(models[name].module.state_dict(), f"{name}.pt" if rank == 0 else "other.pt")
+    state = {name: (optimizers[name].state_dict(), schedulers[name].state_dict()) for name in TRAINED}
+    torch.save(state | {"step": step}, "state.pt" if rank == 0 else "other.pt")
+
+for step in range(first, first + 20):
+    for name in ORDER:
+        {"maker": train_maker, "critic": train_critic}[name]()
+    if step % 10 == 0 and rank in SAVERS:
+        save(step)
+    if step % 10 == 0:
+        with torch.no_grad():
+            maker.eval()(rows)
+        maker.train()
+hooks = {name: hook_of(model.module) for name, model in models.items()}
+torch.distributed.destroy_process_group()
+facts = {name: type(hook.method).__name__ for name, hook in hooks.items()}
+facts["sent"] = sum(hook.comm.meter.sent for hook in hooks.values())
+json.dump(facts, open(f"facts-{rank}.json", "w"))
+torch.save({name: model.module.state_dict() for name, model in models.items()}, f"last-{rank}.pt")
+"""
+
+BOTH = ("maker", "critic")
+CRITIC_BYTES = 4 * (4096 * 12 + 1)
+
+
+def train_gan(folder, order=BOTH, savers=(0,), trained=BOTH, method="auto"):
+    """The output, and each model's method. The ranks end with the same weights."""
+    script = f"ORDER, SAVERS, TRAINED = {order}, {savers}, {trained}\n{SLOW_LINK}{GAN}"
+    codes, output = ranks(folder, script, "--method", method, "t.py")
+    assert codes == [0, 0], output
+    first, second = (torch.load(folder / f"last-{rank}.pt") for rank in (0, 1))
+    for name in BOTH:
+        assert first[name]["0.weight"].equal(second[name]["0.weight"])
+    facts = [json.loads((folder / f"facts-{rank}.json").read_text()) for rank in (0, 1)]
+    (sent,) = re.findall(r"([\d.]+ \w+) were sent", output)
+    assert parse_size(sent) == pytest.approx(sum(own["sent"] for own in facts), rel=0.05)
+    return output, [facts[0][name] for name in BOTH]
+
+
+@pytest.mark.parametrize("order", [BOTH, BOTH[::-1]])
+def test_both_models_get_the_method_are_saved_by_one_rank_and_resume(tmp_path, order):
+    for _ in range(2):
+        output, methods = train_gan(tmp_path, order)
+        assert methods == ["Continuous", "Continuous"]
+        assert not re.search(
+            "a training step is under way|busy with|restarts|starts without", output
+        )
+        ddps = parse_size(re.findall(r"DDP would have sent about ([\d.]+ \w+)", output)[0])
+        assert ddps == pytest.approx(2 * 20 * CRITIC_BYTES, rel=0.05)
+        for name, last in torch.load(tmp_path / "last-1.pt").items():
+            assert torch.load(tmp_path / f"{name}.pt")["0.weight"].equal(last["0.weight"])
+    assert output.count("auto resumes with the checkpoint's method") == 2
+
+
+def test_all_ranks_save_the_mean_of_both_models(tmp_path):
+    output, _ = train_gan(tmp_path, savers=(0, 1), method="localsgd:every=8")
+    assert "its own model" not in output
+
+
+def test_a_model_that_is_updated_by_hand_is_named_counted_and_delays_no_save(tmp_path):
+    output, methods = train_gan(tmp_path, order=BOTH[::-1], trained=("maker",))
+    assert methods == ["Continuous", "SSGD"]
+    assert output.count("a further model, a Sequential, keeps DDP's exact gradients") == 1
+    assert "busy with something else" not in output
+
+
+def test_the_summary_counts_both_models_on_ddps_buckets(tmp_path):
+    output, methods = train_gan(tmp_path, method="ssgd")
+    assert methods == ["SSGD", "SSGD"]
+    assert "DDP would have sent" not in output

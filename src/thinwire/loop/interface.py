@@ -31,6 +31,7 @@ from thinwire.loop.dealing._on_demand import OnDemand
 from thinwire.loop.dealing._peers import Peers
 from thinwire.loop.dealing._training import tell_of_equal_steps
 from thinwire.loop.hooks._base import AbstractHook, Part, close_hooks, hook_of, open_hooks
+from thinwire.loop.hooks._beside import before_wrapper
 from thinwire.loop.hooks._checkpoint_files import (
     complete_file,
     complete_folder,
@@ -39,7 +40,7 @@ from thinwire.loop.hooks._checkpoint_files import (
     readable_files,
 )
 from thinwire.loop.hooks._checkpoints import KEY, gather_parts, read_parts, watch_loads, write_part
-from thinwire.loop.hooks._fallback import NO_OPTIMIZER, accept_fallback, check_world
+from thinwire.loop.hooks._fallback import NO_OPTIMIZER, accept_fallback, check_world, keep_exact
 from thinwire.loop.hooks._group import end_with_one_model, equalize_by_group, group_rank, share
 from thinwire.loop.hooks._muted import LoopHook
 from thinwire.loop.hooks._waits import REMEDIES, between_rounds
@@ -104,6 +105,7 @@ __all__ = [
     "asked",
     "at_exit",
     "batch_indices",
+    "before_wrapper",
     "begin_loops",
     "between_rounds",
     "charging_backward",
@@ -121,6 +123,7 @@ __all__ = [
     "hook_of",
     "is_complete",
     "items_in",
+    "keep_exact",
     "keep_frozen",
     "method_name",
     "nodes_behind",

@@ -34,7 +34,7 @@ from thinwire.loop.core._refuse import (
 from thinwire.loop.core._running import Ended, at_exit, ended, running, running_loop
 from thinwire.loop.core._steps import rules_for
 from thinwire.loop.gradients import watch_gradients
-from thinwire.loop.hooks._base import close_hooks, open_hooks
+from thinwire.loop.hooks._base import close_hooks, count_trainings, open_hooks
 from thinwire.loop.launch import counts_passes, current_launch
 from thinwire.loop.record._journal import Asked, Training, asked
 from thinwire.loop.record._start import start_journal
@@ -317,11 +317,9 @@ def _start_journal(
         params=lambda: [loop.flat.params_P],
         agree=loop.method.traits.agree,
         length=lambda: loop.length.told or told or loop.length.scheduled(),
-        endpoints=lambda: [loop.comm, *(other.comm for other in running if other is not loop)],
-        more_bytes=lambda: sum(x.flat.params_P.nbytes for x in running if x is not loop),
         servers=loop.servers,
     )
-    if (journal := start_journal(training, wanted, part=len(running) or None)) is not None:
+    if (journal := start_journal(training, wanted, part=count_trainings() or None)) is not None:
         loop.keep(journal)
 
 

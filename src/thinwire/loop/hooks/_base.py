@@ -18,7 +18,7 @@ from thinwire.errors import InputError
 from thinwire.loop.core._control import Control, LoopComm, connect_ranks
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._model_hooks import members
-from thinwire.loop.core._running import at_exit
+from thinwire.loop.core._running import at_exit, running
 from thinwire.loop.hooks._wrappers import ranks_of
 from thinwire.loop.record._journal import Journal, Values, say
 from thinwire.loop.shared._files import end_last_watch
@@ -37,9 +37,14 @@ open_hooks: list[AbstractHook] = []
 
 
 def close_hooks(error: BaseException | None = None) -> None:
-    """Close every hook that is still open, the first first."""
-    for hook in list(open_hooks):
+    """Close every hook that is still open. The first is last, since its summary is of all."""
+    for hook in open_hooks[::-1]:
         hook.leave(error)
+
+
+def count_trainings() -> int:
+    """The loops and the hooks on buckets that are open. Each has its own part of a record."""
+    return len(running) + sum(hook.is_on_buckets for hook in open_hooks)
 
 
 def hook_of(module: nn.Module) -> AbstractHook | None:
@@ -56,6 +61,7 @@ class AbstractHook(ABC):
         length: steps of the whole training, where the method works on buckets; 0 if unknown.
         bare_name: the method's name, if it has no settings and gets those that suit the training.
         goes_by_speed: whether the method that was asked for gives faster ranks more work.
+        is_on_buckets: whether it exchanges DDP's buckets, and so has no loops.
         comm: this rank's endpoint; its `meter` counts what is sent.
         journal: takes the lines of the record and the progress; None without either.
         before_training: called before each training forward pass of a script's own loop.
@@ -63,6 +69,7 @@ class AbstractHook(ABC):
     """
 
     comm: LoopComm
+    is_on_buckets = False
 
     def __init__(
         self,
@@ -168,8 +175,11 @@ class AbstractHook(ABC):
         return {**about, "weights": self.digests(), "state": state}
 
     def digests(self) -> list[str]:
-        """Return the digest of each trained parameter as it is now."""
-        return [fingerprint(p) for p in self.model.parameters() if p.requires_grad]
+        """Return the digest of each trained parameter as it is now, also if the script has frozen
+        it for a part of the step."""
+        in_loops = {id(param) for loop in self.loops for param in loop.flat.params}
+        params = self.model.parameters()
+        return [fingerprint(p) for p in params if p.requires_grad or id(p) in in_loops]
 
     def resume(self, parts: Mapping[int, Part], steps: int = 0) -> None:
         """Restore the method's state, after the framework has loaded model and optimizers. Warns
@@ -216,7 +226,8 @@ class AbstractHook(ABC):
             yield f"the checkpoint was saved with {part['method']}, but this run uses {self.method}"
         elif not self.method.traits.resumable:
             yield f"{self.method} can't be resumed"
-        elif self.comm.rank == 0 and part["weights"] != self.digests():
+        elif self.comm.rank == 0 and not set(part["weights"]) <= set(self.digests()):
+            # A model on buckets, or of an earlier release, has saved none for its frozen layers.
             yield "the model's weights are not those that the method's state was saved with"
 
     def _warn(self, text: str) -> None:

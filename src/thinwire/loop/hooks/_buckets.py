@@ -42,7 +42,8 @@ from thinwire.loop.core._length import TrainingLength
 from thinwire.loop.core._losses import scalers
 from thinwire.loop.core._model_hooks import add_forward_pre_hook
 from thinwire.loop.core._steps import check_scales
-from thinwire.loop.hooks._base import AbstractHook, open_hooks
+from thinwire.loop.hooks._base import AbstractHook, count_trainings, open_hooks
+from thinwire.loop.hooks._beside import before_meeting
 from thinwire.loop.hooks._wrappers import group_of, ranks_of
 from thinwire.loop.launch import current_launch
 from thinwire.loop.record._journal import Training, Values, asked
@@ -102,6 +103,7 @@ def bucket_hook(
     if sends and ddp is not None and has_other_hook(ddp):
         raise InputError(_ONE_HOOK)
     num_params = sum(p.numel() for p in model.parameters() if p.requires_grad)
+    before_meeting()
     with ranks_of(ddp):
         comm = connect_ranks(method, num_params, {"method inside DDP": repr(method)}, options)
     hook = DDPHook(method, comm, model, ddp, options)
@@ -152,7 +154,7 @@ def _start_journal(hook: DDPHook, timed: bool = True) -> None:
             length=lambda: hook.length,
             timed=timed,
         )
-        part = len(open_hooks) - 1 or None
+        part = count_trainings() - 1 or None
         hook.journal = start_journal(training, asked(None, None, False, _LOG_EVERY), part)
     if hook.journal is not None:
         hook.journal.count(hook.model)
@@ -196,6 +198,8 @@ class DDPHook(AbstractHook):
     Attributes:
         before_wait: called when the backward pass is queued, before its exchange is waited for.
     """
+
+    is_on_buckets = True
 
     def __init__(
         self,
@@ -448,6 +452,7 @@ class DDPHook(AbstractHook):
     def _end(self, error: BaseException | None) -> None:
         try:
             if error is None:
+                before_meeting()
                 self.expect(self.comm.step)
             if self.journal is not None:
                 self.journal.end(self.cautions.given) if error is None else self.journal.fail(error)

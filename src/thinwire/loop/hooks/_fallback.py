@@ -22,7 +22,7 @@ from thinwire.errors import InputError
 from thinwire.loop.core._control import Control
 from thinwire.loop.core._optimizer import optimized
 from thinwire.loop.core._refuse import SavedOnBuckets, Unsuited, check
-from thinwire.loop.hooks._base import AbstractHook, hook_of
+from thinwire.loop.hooks._base import AbstractHook, hook_of, open_hooks
 from thinwire.loop.hooks._buckets import bucket_hook, has_other_hook
 from thinwire.loop.hooks._muted import LoopHook
 from thinwire.loop.hooks._wrappers import group_of, ranks_of
@@ -104,6 +104,20 @@ def accept_fallback(problem: Unsuited, method: Method, speaks: bool) -> None:
             f"auto keeps DDP's exact gradients, because {problem.reason}. Every step exchanges all "
             "gradients"
         )
+
+
+def keep_exact(ddp: DistributedDataParallel) -> AbstractHook | None:
+    """Send the gradients of a model without an optimizer as DDP does, beside a model that has a
+    method, so that they are counted. None if DDP must send them. All ranks call. Blocks."""
+    if not spans_run(ddp) or has_other_hook(ddp):
+        return None
+    hook = bucket_hook(SSGD(), ddp.module, ddp, False, {})
+    if not all(other.is_on_buckets and other.method.exact for other in open_hooks):
+        hook.say(
+            f"a further model, a {type(ddp.module).__name__}, keeps DDP's exact gradients, because "
+            f"{NO_OPTIMIZER}. Every step exchanges all its gradients"
+        )
+    return hook
 
 
 def fall_back(

@@ -17,6 +17,7 @@ from thinwire.loop.core._model_hooks import as_one_model
 from thinwire.loop.core._refuse import SavedOnBuckets
 from thinwire.loop.core._steps import GradientRules
 from thinwire.loop.hooks._base import AbstractHook
+from thinwire.loop.hooks._beside import before_meeting, train_beside_others
 from thinwire.loop.hooks._buckets import by_buckets
 from thinwire.loop.hooks._reducer import free_buckets
 from thinwire.loop.hooks._waits import Waits
@@ -92,6 +93,7 @@ class LoopHook(AbstractHook):
         if wrappers:
             self.wrappers, self.model = list(wrappers), as_one_model([x.module for x in wrappers])
         self.mute_ddp()
+        before_meeting()
         try:
             with ranks_of(self._ddp):
                 method = self.bare_name or self.asked
@@ -109,6 +111,7 @@ class LoopHook(AbstractHook):
             self.sharing = Sharing(self.model, self.loops, self.undo)
             self.undo.callback(watch_files(self.sharing))
             self.waits = Waits(self.loops[-1], self.sharing, self.leave, self.undo)
+            train_beside_others(self.sharing, self.loops, self.undo)
 
     def mute_ddp(self) -> None:
         """Keep DDP from exchanging until the hook is closed."""
@@ -230,6 +233,8 @@ class LoopHook(AbstractHook):
     def _end(self, error: BaseException | None) -> None:
         sharing, waits, self.sharing, self.waits = self.sharing, self.waits, None, None
         if sharing is not None and waits is not None:
+            if error is None:
+                before_meeting(sharing)
             sharing.before_end(failed=error is not None)
             self.loops[-1].after_last_step = lambda _: sharing.settle()
             if error is None:

@@ -121,9 +121,11 @@ def unwrapped(optimizer: Any) -> Optimizer:
     return optimizer
 
 
-def optimizers_of(model: nn.Module) -> list[Optimizer]:
-    """The optimizers that train a model, in the order of their first parameters."""
-    places = {id(p): place for place, p in enumerate(model.parameters()) if p.requires_grad}
+def optimizers_of(model: nn.Module, frozen: bool = False) -> list[Optimizer]:
+    """The optimizers that train a model, in the order of their first parameters. With `frozen`,
+    also those that hold only parameters which are frozen now."""
+    params = enumerate(model.parameters())
+    places = {id(param): place for place, param in params if param.requires_grad or frozen}
 
     def search() -> list[Optimizer]:
         optimizers = []

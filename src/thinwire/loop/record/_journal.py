@@ -68,8 +68,6 @@ class Training:
         params: returns the trained parameters.
         agree: whether all ranks must end with equal parameters.
         length: returns the steps of the whole training, or 0 if they are unknown.
-        endpoints: returns this rank's endpoints, if further optimizers have their own.
-        more_bytes: returns the size of those optimizers' parameters.
         servers: the byte meters of the parameter servers in this process.
         timed: whether thinwire sees the exchanges. It doesn't see those of a script's own hook.
     """
@@ -82,8 +80,6 @@ class Training:
     params: Callable[[], Sequence[torch.Tensor]]
     agree: bool
     length: Callable[[], int]
-    endpoints: Callable[[], Sequence[Any]] = tuple
-    more_bytes: Callable[[], int] = int
     servers: Sequence[Meter] = ()
     timed: bool = True
 
@@ -237,6 +233,7 @@ class Journal:
         steps: done.
         batch_factor: this rank's batch over the ranks' mean, where their batches are unequal.
         is_handed_over: whether another journal records the training, so this one has no summary.
+        on_step: called with the steps done, for a summary that another journal gives.
     """
 
     def __init__(self, sink: Sink, size: int, every: int, progress: Reporting | None = None):
@@ -249,6 +246,7 @@ class Journal:
         self._surplus = 0.0  # samples that this rank has had beyond the mean
         self._own_steps = 0
         self.is_handed_over = False
+        self.on_step: Callable[[int], None] = lambda step: None
         self._samples = self._counted = 0.0
         self._held: dict[str, Any] | None = None
         self._held_step = 0
@@ -300,6 +298,7 @@ class Journal:
         self._samples = self._counted = self._counted + stride * (self._samples - self._counted)
         self.steps = step
         self._own_steps += 1
+        self.on_step(step)
         if self._held is not None:
             self._write()
         if step % self._every < stride or step == stride:

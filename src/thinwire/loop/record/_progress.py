@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import msgspec
+import torch
 
 from thinwire._backend.connections import METER
 from thinwire._base.observing import tell
@@ -53,6 +54,37 @@ _TAG = "progress"
 _met: list[list[str]] = []
 """The hosts of earlier trainings in this process, whose link needn't be timed again."""
 
+summarizing: list[Progress] = []
+"""The progress that is being counted. Further optimizers and models add their traffic to it."""
+
+
+class _Traffic:
+    """What one optimizer's loop or one hook on buckets has sent, and what DDP would have sent."""
+
+    def __init__(self, training: Training):
+        self.comm = training.comm
+        self._servers = training.servers
+        self._params: Callable[[], Sequence[torch.Tensor]] = training.params
+        self._step_bytes = 0
+        self._steps = range(0)
+
+    @property
+    def sent(self) -> int:
+        """Bytes so far."""
+        return sum(meter.sent for meter in (self.comm.meter, *self._servers))
+
+    @property
+    def gradient_bytes(self) -> int:
+        """The size of all its steps' gradients."""
+        return len(self._steps) * self._step_bytes
+
+    def stepped(self, step: int) -> None:
+        """The training is at this step."""
+        if not self._steps:
+            self._step_bytes = sum(param.nbytes for param in self._params())
+            self._params = tuple  # or a model whose training has ended would stay in memory
+        self._steps = range(self._steps.start if self._steps else step, step + 1)
+
 
 class Progress:
     """Counts this rank's work, and prints on the first rank of each host.
@@ -77,7 +109,7 @@ class Progress:
         self._folder = ""
         self._start: tuple[float, float] | None = None
         self._first_step: tuple[int, float] | None = None
-        self._last_step = self._gradient_bytes = 0
+        self._traffic = [_Traffic(training)]
         self._losses: list[float] = []
         self._sent_before = 0
         self._planning = 0.0
@@ -99,7 +131,15 @@ class Progress:
             self._say(f"{join_words(self._names)} have met; {self._time_link()}")
         self._sent_before = self._sent()
         self._undo = patch_everywhere("torch.distributed", WAITING.split(), self._collective)
+        summarizing.append(self)
         return [name for name, _ in by_rank]
+
+    def include(self, training: Training) -> Callable[[int], None]:
+        """Count a further training's bytes and waits. Returns what to call after its steps."""
+        traffic = _Traffic(training)
+        self._traffic.append(traffic)
+        self._sent_before += traffic.sent
+        return traffic.stepped
 
     def _time_link(self) -> str:
         meter, count = self._comm.meter, len(self._hosts)
@@ -119,12 +159,9 @@ class Progress:
         with self._comm.phase("wait"):
             return plain(*args, **kwargs)
 
-    def _endpoints(self) -> Sequence[Any]:
-        return self._training.endpoints() or [self._comm]
-
     def _clock(self) -> tuple[float, float]:
         """The time, and the seconds so far that went into waiting, exchanging and planning."""
-        phases = [comm.meter.phases.seconds() for comm in self._endpoints()]
+        phases = [traffic.comm.meter.phases.seconds() for traffic in self._traffic]
         lost = sum(seconds.get(name, 0.0) for seconds in phases for name in _EXCHANGING)
         return self._comm.now(), lost + self._planning
 
@@ -137,8 +174,7 @@ class Progress:
         self._planning += now - began - (lost - lost_before)
 
     def _sent(self) -> int:
-        meters = [METER, *self._training.servers, *(comm.meter for comm in self._endpoints())]
-        return sum(meter.sent for meter in meters)
+        return METER.sent + sum(traffic.sent for traffic in self._traffic)
 
     def count(self, samples: float) -> None:
         """A training forward pass of so many samples begins."""
@@ -155,9 +191,7 @@ class Progress:
         if self._first_step is None:
             self._first_step = step, own.elapsed
             own.first_samples, own.first_busy = own.samples, own.busy
-            own_bytes = sum(param.nbytes for param in self._training.params())
-            self._gradient_bytes = own_bytes + self._training.more_bytes()
-        self._last_step = step
+        self._traffic[0].stepped(step)
         if own.elapsed >= self._send_at:
             self._send_at = own.elapsed + _SEND
             self._send(own)
@@ -229,8 +263,8 @@ class Progress:
         has_lost = bool(lost_ranks(self._comm))
         line = closing_line(self._by_host(self._counters), is_split, same_samples, has_lost)
         if not (is_split or has_lost) and self._first_step is not None:
-            steps = self._last_step - self._first_step[0] + 1
-            line += ddps_bytes_words(self._counters, steps * self._gradient_bytes)
+            gradient_bytes = sum(traffic.gradient_bytes for traffic in self._traffic)
+            line += ddps_bytes_words(self._counters, gradient_bytes)
         line = line if self._training.timed else untimed_line(self._counters)
         if self._leads_host:
             current_launch().on_end(
@@ -247,3 +281,5 @@ class Progress:
         """Leave torch.distributed as it was."""
         undo, self._undo = self._undo, lambda: None
         undo()
+        if self in summarizing:
+            summarizing.remove(self)

@@ -21,7 +21,7 @@ def start_journal(training: Training, wanted: Asked, part: int | None = None) ->
     if not wanted.anything:
         return None
     # What reports are made of takes half a second to load.
-    from thinwire.loop.record._progress import Progress
+    from thinwire.loop.record._progress import Progress, summarizing
     from thinwire.loop.record._recording import RankSink, RootSink
 
     progress, hosts = None, []
@@ -30,4 +30,7 @@ def start_journal(training: Training, wanted: Asked, part: int | None = None) ->
         hosts = progress.start(str(wanted.record))
     sink = RankSink(wanted, comm, training) if comm.rank else RootSink(wanted, comm, training, part)
     sink.start(hosts)
-    return Journal(sink, comm.size, wanted.every, progress)
+    journal = Journal(sink, comm.size, wanted.every, progress)
+    if progress is None and summarizing:
+        journal.on_step = summarizing[-1].include(training)
+    return journal

@@ -81,6 +81,7 @@ class Sharing:
         own: see `SharedModel.own`.
         resumable_at: the step at which an own loop has last called `tw.state_dict()`.
         saved: the step whose mean the script has last saved or changed, and the mean's digests.
+        before_waiting: called before this rank waits for the others to find the mean.
     """
 
     def __init__(self, module: nn.Module, loops: Sequence[Loop], undo: contextlib.ExitStack):
@@ -91,6 +92,7 @@ class Sharing:
         self._service = AveragingService(self.loop.comm, own_loop=not hooked) if served else None
         self.resumable_at = -1
         self.saved: tuple[int, dict[str, str]] = -1, {}
+        self.before_waiting: Callable[[], None] = lambda: None
         self._thread = this_thread()
         self._until_training = contextlib.ExitStack()
         self._optimizer_mode = "train"
@@ -194,6 +196,7 @@ class Sharing:
         ranks enter. Blocks."""
         with self._within(View.TOGETHER):
             self._publish()
+            self.before_waiting()
             with caught_up():
                 self._swap_in(self._find_mean(self.model.weights()))
                 yield
@@ -263,6 +266,7 @@ class Sharing:
         if self._inside_step:
             return "a training step is under way"
         self._publish()
+        self.before_waiting()
         answer = self._service.request(self._moment)
         if isinstance(answer, str):
             self._refusal = situation, answer
@@ -291,6 +295,12 @@ class Sharing:
                 self.model.note_step()
             if holds_shared_model(loop):
                 self.model.note_shared(loop.flat.params)
+
+    def after_other_step(self) -> None:
+        """Another model has stepped. A pass through this one may have served only that step, as a
+        frozen critic's does, so no backward pass is awaited any more."""
+        if self._gradients is not None:
+            self._gradients = []
 
     def _on_epoch(self, plain: Callable[..., Any], loader: Any) -> Any:
         """Rank 0 may be saving the epoch that has just ended, while this rank goes on."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import importlib
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, MutableMapping
 from typing import Any
 
 import torch
@@ -31,11 +31,14 @@ from thinwire.loop.interface import (
     UnequalBatches,
     Unsuited,
     accept_fallback,
+    before_wrapper,
     check_world,
     choose_method,
     equalize_by_group,
     hook_of,
+    keep_exact,
     open_hooks,
+    optimized,
     optimizers_of,
     running,
     tell_of_equal_steps,
@@ -146,8 +149,8 @@ def _with_callback(framework: str, plain: Any, trainer: Any, /, *args: Any, **kw
 
 
 class _Hooking:
-    """Hooks each DDP model at its first training pass. By then the script has hooked it, if it
-    ever will.
+    """Hooks each DDP model at its first training pass in which it isn't frozen. By then the script
+    has hooked it, if it ever will.
 
     Args:
         auto: whether the method is `auto`, which leaves a model to DDP if it can't be hooked.
@@ -162,6 +165,10 @@ class _Hooking:
         self._auto, self._left_to_ddp = auto, False
         self.hooked: weakref.WeakSet[nn.Module] = weakref.WeakSet()
         self._without_optimizer: weakref.WeakSet[nn.Module] = weakref.WeakSet()
+        # By wrapper: the parameters that an optimizer holds, while all of them are frozen.
+        self._frozen: MutableMapping[nn.Module, list[nn.Parameter]] = weakref.WeakKeyDictionary()
+        # By wrapper without an optimizer: the hook that sends its gradients, if one can.
+        self._exact: MutableMapping[nn.Module, AbstractHook | None] = weakref.WeakKeyDictionary()
         self._loaders = loaders
         self._unequal = unequal
         self._hooks: weakref.WeakSet[AbstractHook] = weakref.WeakSet()
@@ -184,6 +191,9 @@ class _Hooking:
         self, ddp: DistributedDataParallel, args: Any, kwargs: Any, then: Callable[..., None] | None
     ) -> None:
         self._hook(ddp)
+        hook = hook_of(ddp.module)
+        if hook is None or hook.is_on_buckets:
+            before_wrapper(ddp)
         if self._unequal is not None:
             self._unequal.before_forward(ddp, args, kwargs)
         if then is not None:
@@ -196,12 +206,17 @@ class _Hooking:
             if self._auto and not (self.hooked or self._left_to_ddp):  # it updates by hand
                 self._leave_to_ddp(ddp, Unsuited(NO_OPTIMIZER))
                 self.hooked.clear()  # an optimizer may still come
+            elif self.hooked and ddp not in self._exact and _has_gradients(ddp):
+                self._exact[ddp] = keep_exact(ddp)
             return
-        if not optimizers_of(ddp.module):  # a trial pass, or a teacher that is never trained
-            if not self._without_optimizer:
-                register_optimizer_step_pre_hook(self._on_step)
-            self._without_optimizer.add(ddp)
+        if ddp in self._frozen and not any(param.requires_grad for param in self._frozen[ddp]):
             return
+        self._frozen.pop(ddp, None)
+        if not optimizers_of(ddp.module):
+            self._wait_for_optimizer(ddp)
+            return
+        if (exact := self._exact.pop(ddp, None)) is not None:
+            exact.close()
         advise_flags(True)  # also without --method, the script has no line of thinwire to change
         try:
             if self._auto:
@@ -211,6 +226,17 @@ class _Hooking:
             return
         self._hooks.add(ddp_hook(ddp))
         self._loss = self._loss or _StepLoss()
+
+    def _wait_for_optimizer(self, ddp: DistributedDataParallel) -> None:
+        """The search for an optimizer is too slow to be repeated at each pass."""
+        if optimizers := optimizers_of(ddp.module, frozen=True):  # as a GAN's critic may be now
+            held = {id(param) for optimizer in optimizers for param in optimized(optimizer)}
+            self._frozen[ddp] = [param for param in ddp.parameters() if id(param) in held]
+            return
+        # A trial pass, or a teacher that is never trained.
+        if not self._without_optimizer:
+            register_optimizer_step_pre_hook(self._on_step)
+        self._without_optimizer.add(ddp)
 
     def _leave_to_ddp(self, ddp: DistributedDataParallel, problem: Unsuited) -> None:
         accept_fallback(problem, Auto(), speaks=rank() == 0 and not self._left_to_ddp)
@@ -233,6 +259,10 @@ class _Hooking:
         hook = self._loaders and hook_of(ddp.module)
         if self._loaders and hook and hook in self._hooks:
             self._loaders.follow(hook)
+
+
+def _has_gradients(model: nn.Module) -> bool:
+    return any(param.grad is not None for param in model.parameters())
 
 
 class _StepLoss:
