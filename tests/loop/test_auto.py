@@ -13,8 +13,10 @@ import torch
 import thinwire as tw
 from thinwire.cluster import Cluster, Node, Site
 from thinwire.loop.auto import _chooser, _links
+from thinwire.loop.core import _timing
 from thinwire.loop.core._running import running
 from thinwire.loop.core._timing import StepTimer
+from thinwire.loop.data._timing import LoadingClock
 from thinwire.measure.host import memory_facts
 from thinwire.methods import SSGD, Continuous
 from thinwire.planner import quick_cluster
@@ -26,11 +28,35 @@ FAST, SLOW, VERY_SLOW, HOPELESS = 0.001, 20.0, 200.0, 1e7
 """Seconds of an exchange; a step takes 1."""
 
 
+class Slow:
+    """A data set of step numbers. So many batches come at once, after 100 s for each."""
+
+    seconds = 0.0
+
+    def __init__(self, length, burst):
+        self.length, self.burst = length, burst
+
+    def __len__(self):
+        return self.length
+
+    def __getitem__(self, index):
+        Slow.seconds += 0 if index % self.burst else 100 * self.burst
+        return index
+
+
+def slow_loader(length, workers=0):
+    batches = iter(torch.utils.data.DataLoader(Slow(length, workers or 1), batch_size=None))
+    # Real workers would have clocks of their own.
+    batches._num_workers = workers
+    return batches
+
+
 def train(exchange, method="auto", *, stop=24, folder=None, slowdown=1, warm_up=0, **more):
     """The weights, the method at the end, what was printed, and the number of own steps."""
     rank, clock, taken = tw.rank(), [0.0], 0
     rounds, overflows, split = (more.pop(key, ()) for key in ("rounds", "overflows", "split"))
     spare, lr = more.pop("spare", 1e9), more.pop("lr", 0.003)
+    before, after, loading = (more.pop(key, None) for key in ("before", "after", "loading"))
     torch.manual_seed(0)
     model = torch.nn.Linear(64, 8)
     groups = [[model.weight], [model.bias]] if split else [model.parameters()]
@@ -40,10 +66,12 @@ def train(exchange, method="auto", *, stop=24, folder=None, slowdown=1, warm_up=
         patch.setattr(StepTimer, "_busy", lambda _: clock[0])
         patch.setattr(_links, "time_all_reduce", lambda *_: (0.0, exchange))
         patch.setattr(_chooser, "spare_host_memory", lambda: spare if rank else 1e9)
+        patch.setattr(_timing, "LoadingClock", lambda _: LoadingClock(lambda: Slow.seconds))
         with tw.distribute(model, optimizers, method=method, **more):
             first = tw.load(folder).steps if folder else 0
             steps = itertools.chain.from_iterable(tw.rounds(stop)) if rounds else range(first, stop)
-            for step in steps:
+            for step in steps if loading is None else loading(stop):
+                clock[0] += before or 0
                 x = torch.randn(4, 64, generator=torch.Generator().manual_seed(2 * step + rank))
                 factor = torch.inf if rank and step in overflows else 1.0
                 scaler.scale(model(x).square().mean() * factor).backward()
@@ -55,6 +83,7 @@ def train(exchange, method="auto", *, stop=24, folder=None, slowdown=1, warm_up=
                     scaler.step(optimizer)
                     optimizer.zero_grad()
                 scaler.update()
+                clock[0] += after or 0
                 taken += 1
             if folder:
                 tw.save(folder)
@@ -80,6 +109,11 @@ def trainings(rank, size, folder):
         "named equal": train(FAST, "continuous", slowdown=3, rounds=True, pace="equal"),
         "scaled ssgd": train(FAST, "ssgd", overflows=(0, 3, 9)),
         "short": train(SLOW, steps=60),
+        "encoder": train(6.0, before=100),
+        "work after the step": train(2.0, after=100),
+        "slow loader": train(2.0, loading=slow_loader),
+        "slow workers": train(0.3, loading=lambda stop: slow_loader(stop, workers=8)),
+        "fast model": train(0.3),
     }
     for name, link in (("fast", FAST), ("slow", SLOW)):
         found[f"scaled {name}"] = train(link, overflows=(0, 3, 9))
@@ -115,6 +149,14 @@ class TestTwoRanks:
     def test_a_fast_link_gives_the_bits_of_ssgd(self, ranks):
         assert ranks[0]["fast"][:2] == ranks[0]["ssgd"][:2]
         assert ranks[0]["scaled fast"][:2] == ranks[0]["scaled ssgd"][:2]
+
+    @pytest.mark.parametrize(
+        "name", ["encoder", "work after the step", "slow loader", "slow workers"]
+    )
+    def test_what_the_script_does_outside_the_model_belongs_to_the_step(self, ranks, name):
+        assert ranks[0][name][:2] == ranks[0]["ssgd"][:2]
+        assert "a step takes 101 s" in ranks[0][name][2]
+        assert isinstance(ranks[0]["fast model"][1], Continuous)
 
     def test_warm_up_does_not_change_the_choice(self, ranks):
         assert ranks[0]["warm-up"][1] == ranks[0]["slow"][1]

@@ -18,6 +18,7 @@ from thinwire._base.flat import Flat, digest
 from thinwire.errors import InputError
 from thinwire.loop.auto._bare import BareName, facts_of, is_bare
 from thinwire.loop.auto._chooser import Chooser
+from thinwire.loop.auto._merges import MergeCheck
 from thinwire.loop.core._catching_up import allow_skipping
 from thinwire.loop.core._control import connect_ranks
 from thinwire.loop.core._loop import Loop
@@ -218,8 +219,9 @@ def begin_loops(
     if loops[0].comm.size > 1:
         loops[0].after_step.append(UnexchangedCheck(model, _exchanged, lambda: loops[0].inside_ddp))
     method = loops[0].method
+    merge_checks = [MergeCheck(loop) for loop in loops if loop.comm.size > 1]
     if isinstance(method, Auto) or (isinstance(method, Continuous) and loops[0].comm.size > 1):
-        chooser = Chooser(loops, method, given["clipping"], given["non_finite"])
+        chooser = Chooser(loops, method, merge_checks, given["clipping"], given["non_finite"])
         for loop in loops:
             loop.chooser = chooser
     if bare:

@@ -5,12 +5,14 @@
                                             and the loop allows it
 
 A training never goes back, so no optimizer states have to be merged. A script that names
-`continuous` begins in the middle.
+`continuous` begins in the middle. The first arrow waits until the optimizer has been seen to keep
+a merge (`_merges.py`).
 """
 
 from __future__ import annotations
 
 import statistics
+import weakref
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
@@ -19,21 +21,39 @@ from thinwire._base.advice import method_words, worded
 from thinwire._base.patching import Patch
 from thinwire.loop.auto._drift import GradientSigns
 from thinwire.loop.auto._links import Link, spare_host_memory, time_link
+from thinwire.loop.auto._merges import MergeCheck
 from thinwire.loop.auto._reviews import Report, Reviews
 from thinwire.loop.core._loop import Loop
+from thinwire.loop.core._running import running
 from thinwire.loop.core._schedulers import peak_of
 from thinwire.loop.core._steps import rules_for
 from thinwire.loop.core._timing import StepTimer
+from thinwire.loop.hooks._base import open_hooks
 from thinwire.methods import SSGD, Auto, Continuous, Method, load_method
 from thinwire.methods._fitting import Facts, fitted
 from thinwire.methods._stream import rounds_of
 from thinwire.methods.auto import chooses_pace
 from thinwire.methods.table import method_from_repr, settings_of
 from thinwire.planner.kinds import Kind, kind_of
-from thinwire.planner.rule import LONGEST_ROUND, MIN_STEPS, TOLERANCE, Advice, Situation, advise
+from thinwire.planner.rule import (
+    AS_FAST,
+    LONGEST_ROUND,
+    MIN_STEPS,
+    TOLERANCE,
+    Advice,
+    Option,
+    Situation,
+    advise,
+)
 from thinwire.wire._survivors import among_survivors
+from thinwire.wire.base import Comm
 
 TIMED_STEPS = 7
+
+_UNSEEN = 10.0
+"""Seconds that a step may take beyond what is known before the first exchange. The timing begins
+inside the first step, and lacks what follows the optimizer. A wrong guess costs an exact step of at
+most a fifth of this time, while local steps would be final."""
 
 _UNEVEN = 1.15
 """The speed-up that steps by speed must promise. A smaller one may be noise."""
@@ -63,12 +83,18 @@ class Chooser:
     Args:
         loops: the model's loops, one per optimizer, which have just begun.
         asked: their method.
+        merge_checks: those of their optimizers.
         clipping: the argument of `distribute`.
         non_finite: the argument of `distribute`.
     """
 
     def __init__(
-        self, loops: Sequence[Loop], asked: Auto | Continuous, clipping: str, non_finite: str
+        self,
+        loops: Sequence[Loop],
+        asked: Auto | Continuous,
+        merge_checks: Sequence[MergeCheck],
+        clipping: str,
+        non_finite: str,
     ):
         self._loops = loops
         self._first = loops[0]
@@ -88,10 +114,16 @@ class Chooser:
         self._is_reviewing = asked.pace == "speed"
         self._are_apart = isinstance(asked, Continuous)
         self._has_surveyed = False
-        self._is_in_step = False
+        self._merge_checks = merge_checks
+        self._is_checking = False  # whether only the optimizers' verdicts keep the steps exact
+        self._merge_obstacle = ""
+        self._num_timed = TIMED_STEPS
+        self._steps_of_others = weakref.WeakKeyDictionary(
+            {other: other._first.steps for other in self._others()}
+        )
         self._has_left = self._comm.size == 1
         self._stepped: set[Loop] = set()
-        self._timer = StepTimer([loop.comm for loop in loops])
+        self._timer = StepTimer([loop.comm for loop in loops], others=_endpoints)
         self._stop_loading = self._timer.loading.start() if self.pending else Patch()
         self._first.stops.append(self._stop_loading)
         self._timer.begin()
@@ -99,6 +131,7 @@ class Chooser:
         self._signs = GradientSigns()
         self._usual_wait = 0.0
         self._had_doubts = False
+        self._cause = ""
         self._longest_round: float = LONGEST_ROUND
         self._counted = 0, 0  # a step, and the rounds up to it
 
@@ -144,12 +177,11 @@ class Chooser:
     # The first steps.
 
     def on_forward(self) -> None:
-        """See `Choosing`. Evaluating, logging and saving between two steps aren't timed."""
+        """See `Choosing`. A step lasts from the end of the last one, unless that was skipped."""
         has_skipped = self._has_surveyed and not self._stepped
-        if self.pending and (has_skipped or not self._is_in_step):
+        if self.pending and (has_skipped or self._timer.is_paused):
             self._first.wait_for_device()
             self._timer.begin()
-            self._is_in_step = True
             self._has_surveyed = False
 
     def before_step(self) -> None:
@@ -162,11 +194,20 @@ class Chooser:
         self._first.wait_for_device()
         self._has_surveyed = True
         seconds = self._timer.elapsed()
+        # Twice the time: one quick step shouldn't rule exact training out.
+        longest = 2 * (seconds + self._timer.mean_loading() + self._unseen())
         with self._first.aside():
-            # Twice the time: one quick step shouldn't rule exact training out.
-            if advice := self._advise(2 * seconds, may_go_by_speed=False):
+            if advice := self._advise(longest, may_go_by_speed=False):
                 self._follow(advice)
         self._timer.begin(ago=seconds)
+
+    def _unseen(self) -> float:
+        """The seconds of a step that may not have been timed yet. A loader's workers bring their
+        first batches at once, so its speed shows only after those."""
+        step = len(self._timer.seconds) + 1
+        if self._comm.simulated or step > max(self._timer.loading.workers, 1):
+            return 0.0
+        return _UNSEEN / step
 
     def after_step(self, loop: Loop) -> None:
         """See `Choosing`."""
@@ -189,15 +230,16 @@ class Chooser:
     def _time_first_step(self) -> None:
         self._first.wait_for_device()
         self._timer.end()
-        self._is_in_step = False
         self._has_surveyed = False
-        if len(self._timer.seconds) < TIMED_STEPS:
+        if len(self._timer.seconds) < self._num_timed:
             return
-        self._stop_loading()
         # The median of the last five ignores up to four slow steps of warm-up.
-        seconds = self._timer.median(5) * (self._batch_factor or 1.0) / self._timed_factor
+        seconds = self._timer.median(self._num_timed - 2)
+        seconds *= (self._batch_factor or 1.0) / self._timed_factor
         with self._first.aside():
-            if advice := self._advise(seconds):
+            advice = self._advise(seconds)
+            if advice and not self._is_checking:
+                self._stop_loading()
                 self._follow(advice)
                 self.pending = False
                 self._announce(advice)
@@ -206,8 +248,13 @@ class Chooser:
     def _announce(self, advice: Advice) -> None:
         situation = advice.situation
         gain = _gain_by_speed(situation.step_times)
+        if self._merge_obstacle:
+            self._tell_of_obstacle()
+            return
         if isinstance(self._asked, Auto):
-            text = self._with_settings(advice).announcement
+            is_further = any(not other.pending for other in self._beside())
+            opening = "for a further model, auto chose" if is_further else "auto chose"
+            text = self._with_settings(advice).announce(opening)
         elif situation.by_speed:
             text = f"faster ranks take more steps, which is up to {gain:.1f} times as fast."
         else:
@@ -217,6 +264,13 @@ class Chooser:
             text += f" Steps by speed would be {gain:.1f} times as fast: {self.pacing_hint}."
         if text:
             self._say(text.strip())
+
+    def _tell_of_obstacle(self) -> None:
+        method = method_words("ssgd", **settings_of(self._first.method))
+        self._say(
+            f"auto chose {method}: {self._merge_obstacle}, and would undo each average of local "
+            "steps. All ranks keep one model, and every step exchanges all gradients."
+        )
 
     def _with_settings(self, advice: Advice) -> Advice:
         """The advice as a user would type the method that is at work."""
@@ -232,10 +286,22 @@ class Chooser:
 
     def _give_up(self) -> None:
         was_pending, self.pending = self.pending, False
+        self._stop_loading()
         self._is_reviewing = False
         if was_pending and self._timer.seconds and isinstance(self._asked, Auto):
             how = "averages the models" if self._are_apart else "averages the gradients"
-            self._say(f"auto {how}: a rank's loop ended before {TIMED_STEPS} steps were timed")
+            self._say(f"auto {how}: a rank's loop ended before {self._num_timed} steps were timed")
+
+    # Other models of the script.
+
+    def _others(self) -> list[Chooser]:
+        choosers = dict.fromkeys(loop.chooser for loop in running)
+        return [other for other in choosers if isinstance(other, Chooser) and other is not self]
+
+    def _beside(self) -> list[Chooser]:
+        """Those that train in turns with this one, as in a GAN, and not in an earlier stage."""
+        before = self._steps_of_others
+        return [other for other in self._others() if other._first.steps > before.get(other, 0)]
 
     # The rule.
 
@@ -247,11 +313,23 @@ class Chooser:
         own = [seconds, spare_host_memory(), self._length(), self.pacing_hint, self._batch_factor]
         optimizers = [loop.optimizer for loop in self._loops]
         kind = kind_of(self._first.model, optimizers, numel, peak_of(optimizers))
-        reports = self._gather.share([*own, list(kind)])
+        checks, beside = self._merge_checks, self._beside()
+        reports = self._gather.share([
+            *own,
+            list(kind),
+            self._timer.loading.workers,
+            any(check.is_open for check in checks),
+            next((check.cause for check in checks if check.undoes_merges), ""),
+            sum(other._link.exchange for other in beside if other._link is not None),
+            any(other._are_apart for other in beside),
+        ])  # fmt: skip
         if len(reports) < self._comm.size:
             self._give_up()
             return None
-        times, spare, lengths, hints, factors, kinds = zip(*reports, strict=True)
+        times, spare, lengths, hints, factors, kinds, *further = zip(*reports, strict=True)
+        workers, are_open, obstacles, other_exchanges, are_others_apart = further
+        if len(self._timer.seconds) < self._num_timed:
+            self._num_timed = max(self._num_timed, max(workers) + 2)
         times = tuple(max(step_time, 1e-9) for step_time in times)
         if isinstance(self._asked, Continuous):  # its own traffic would disturb the probes
             link = Link(nbytes)
@@ -269,7 +347,7 @@ class Chooser:
             num_params=numel,
             value_bytes=nbytes / numel,
             latency=link.latency,
-            exchange=link.exchange,
+            exchange=link.exchange + max(other_exchanges),  # all models share the link
             inside=link.inside,
             pass_time=link.byte_time * 4 * numel,
             by_speed=is_free and _gain_by_speed(times) >= _UNEVEN,
@@ -279,7 +357,25 @@ class Chooser:
         )
         if self._are_apart:
             return advise(situation, lambda option: option.method != "ssgd")
-        return advise(situation, lambda option: option.host_bytes * numel <= min(spare))
+        # Beside local steps, an exact one would wait for the slowest rank and for their fragments.
+        is_leaving = self._is_checking or any(are_others_apart)
+
+        def is_allowed(option: Option) -> bool:
+            if option.method == "ssgd":
+                return not is_leaving
+            return option.host_bytes * numel <= min(spare)
+
+        advice = advise(situation, is_allowed)
+        if advice.best.method == "ssgd":
+            self._is_checking = False
+            return advice
+        self._merge_obstacle = max(obstacles)
+        self._is_checking = any(are_open) and not self._merge_obstacle
+        if not (self._is_checking or self._merge_obstacle):
+            return advice
+        for check in checks:
+            check.start()
+        return advise(situation, lambda option: option.method == "ssgd")
 
     def _follow(self, advice: Advice) -> None:
         """Train by the advised method from now on. All ranks call. Blocks."""
@@ -287,10 +383,14 @@ class Chooser:
         method = self._first.method
         if advice.best.method == "ssgd":
             method = method if method.exact else SSGD()
+            is_costly = advice.best.step_time > AS_FAST * advice.best.compute
+            if self._merge_obstacle and is_costly and situation.value_bytes > 2:
+                method = SSGD(compress="bf16")  # the most that can be saved with one model
         else:
             # The first steps may show the training's length. From then on its settings stay.
             if isinstance(self._asked, Auto) and (self.pending or method.exact):
-                method = _fitted(situation)
+                assert self._link is not None
+                method = _fitted(replace(situation, exchange=self._link.exchange))
             assert isinstance(method, Continuous)
             method = replace(method, pace="speed" if situation.by_speed else self._asked.pace)
             self._are_apart = True
@@ -352,7 +452,7 @@ class Chooser:
             )
         method = self._first.method
         times = [report.step_time for report in reports]
-        if method.follows_speed or not all(times):
+        if method.follows_speed or self._merge_obstacle or not all(times):
             return
         # Ranks also wait for a slower rank, but that rank waits only for the link.
         waited = min(report.waited for report in reports)
@@ -361,16 +461,19 @@ class Chooser:
         is_uneven = self._asked.pace != "equal" and _gain_by_speed(times) >= _UNEVEN
         has_doubts = is_slow or (is_uneven and not is_hindered)
         is_confirmed, self._had_doubts = has_doubts and self._had_doubts, has_doubts
-        if not is_confirmed:
+        if not (is_confirmed or self._is_checking):
             return
+        if not self._is_checking:
+            self._cause = "the link has become slower" if is_slow else "the ranks' speeds differ"
         if is_slow:
             self._link = None
             self._usual_wait = waited  # whatever the probes find
         if advice := self._advise(times[self._comm.rank]):
             self._follow(advice)
-        if advice and self._first.method != method:
-            cause = "the link has become slower" if is_slow else "the ranks' speeds differ"
-            opening = f"after step {self._first.steps} {cause}, so"
+        if self._merge_obstacle:
+            self._tell_of_obstacle()
+        elif advice and self._first.method != method:
+            opening = f"after step {self._first.steps} {self._cause}, so"
             if method.exact:
                 self._say(self._with_settings(advice).announce(f"{opening} auto changes to"))
             else:
@@ -394,6 +497,12 @@ class Chooser:
 
     def _say(self, text: str) -> None:
         self._first.say(text)
+
+
+def _endpoints() -> list[Comm]:
+    """Those of all models that this process trains."""
+    on_buckets = [hook.comm for hook in open_hooks if hook.is_on_buckets]
+    return [*(loop.comm for loop in running), *on_buckets]
 
 
 def _fitted(situation: Situation) -> Method:

@@ -5,6 +5,7 @@ Shape suffixes: P all parameters.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import inspect
 import logging
@@ -64,6 +65,7 @@ class LoopBody:
         served: the copies of the model that the servers in this process train.
         timed: whether anybody reads where the program's time goes.
         after_exchange: called before each step of the optimizer.
+        around_step: returns the block within which the optimizer steps the flat vector.
         sums_non_finite: whether an early exchange takes a gradient that isn't finite, as DDP does.
         non_finite: the error that was put off for such a gradient in the step under way.
     """
@@ -95,6 +97,7 @@ class LoopBody:
         self._gradient_ready = False
         self.timed = comm.size > 1
         self.after_exchange: list[Callable[[], None]] = []
+        self.around_step: Callable[[], contextlib.AbstractContextManager] = contextlib.nullcontext
         self.sums_non_finite = False
         self.non_finite: NonFiniteError | None = None
         self.journal: Journal | None = None
@@ -115,6 +118,11 @@ class LoopBody:
     def lr(self) -> float:
         """See `Trainee`: of the first parameter group."""
         return float(self.optimizer.param_groups[0]["lr"])
+
+    @property
+    def plain_step(self) -> Callable[..., Any]:
+        """The optimizer's original `step`."""
+        return self._optimizer_patch.plain_step
 
     @property
     def params(self) -> torch.Tensor:
@@ -262,10 +270,11 @@ class LoopBody:
     def _step(self, lr_scale: float) -> None:
         phases = self._phases
         before = "" if phases is None else phases.enter("apply")
-        self.flat.push()  # the program may have written them
-        with rates_times(self.optimizer, lr_scale):
-            self._optimizer_patch.plain_step(**self._optimizer_patch.keywords)
-        self.flat.pull()
+        with self.around_step():
+            self.flat.push()  # the program may have written them
+            with rates_times(self.optimizer, lr_scale):
+                self.plain_step(**self._optimizer_patch.keywords)
+            self.flat.pull()
         if phases is not None:
             phases.enter(before)
         self.comm.spend(self._work)

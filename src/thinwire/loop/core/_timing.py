@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from thinwire.loop.data._timing import LoadingClock
 from thinwire.wire.base import Comm
+from thinwire.wire.meter import Meter
 
 _RARE_PAUSE = 10
 """A step that takes so many times the median holds something else that the script has done."""
@@ -21,6 +22,7 @@ class StepTimer:
         comms: the rank's endpoints, one for each optimizer.
         by_work: whether to count a simulated machine's work, and not its time. A simulation's meter
             lacks the waits for control messages, which would pass for work.
+        others: returns the endpoints of other models, whose waits fall into these steps too.
 
     Attributes:
         loading: keeps the waits for a loader apart, for as long as it is started.
@@ -28,8 +30,15 @@ class StepTimer:
         waited: the seconds in which those steps have waited for other ranks.
     """
 
-    def __init__(self, comms: Sequence[Comm], by_work: bool = False):
+    def __init__(
+        self,
+        comms: Sequence[Comm],
+        by_work: bool = False,
+        others: Callable[[], Sequence[Comm]] = tuple,
+    ):
         self._comms = comms
+        self._others = others
+        self._meters: dict[int, Meter] = {}  # also of trainings that have ended since
         self._by_work = by_work
         self.loading = LoadingClock(comms[0].now)
         self.seconds: list[float] = []
@@ -45,6 +54,15 @@ class StepTimer:
             self._loaded_before = self.loading.steady
         self._began = self._busy() - ago
         self._waited_before = self._all_waits()
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether no step is being timed."""
+        return self._began is None
+
+    def mean_loading(self) -> float:
+        """The mean wait for a loader in the steps so far, and in the one under way."""
+        return statistics.fmean([*self._loaded, self.loading.steady - self._loaded_before])
 
     def elapsed(self) -> float:
         """The seconds of the step under way; 0 in a pause."""
@@ -102,4 +120,5 @@ class StepTimer:
     def _all_waits(self) -> float:
         if self._comms[0].simulated:  # each gives a copy of the process's one meter
             return self._comms[0].meter.waited
-        return sum({id(comm.meter): comm.meter.waited for comm in self._comms}.values())
+        self._meters |= {id(comm.meter): comm.meter for comm in (*self._comms, *self._others())}
+        return sum(meter.waited for meter in self._meters.values())

@@ -24,11 +24,13 @@ class LoadingClock:
         total: all seconds so far.
         steady: the same without each pass's first batch, for which the workers had to start.
         batches: how many the loaders have given, by their lengths; 0 for one without a length.
+        workers: the most that a loader had. So many batches may come at once.
     """
 
     def __init__(self, now: Callable[[], float]):
         self.total = self.steady = 0.0
         self.batches: Counter[int] = Counter()
+        self.workers = 0
         self._now, self._inside = now, False
 
     def start(self) -> Patch:
@@ -45,6 +47,7 @@ class LoadingClock:
                 with contextlib.suppress(TypeError):
                     length = len(iterator)
             self.batches[length] += 1
+            self.workers = max(self.workers, vars(iterator).get("_num_workers", 0))
             return batch
         finally:
             seconds, self._inside = self._now() - began, False
