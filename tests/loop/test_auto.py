@@ -6,6 +6,7 @@ import contextlib
 import io
 import itertools
 import warnings
+from unittest import mock
 
 import pytest
 import torch
@@ -22,6 +23,7 @@ from thinwire.methods import SSGD, Continuous
 from thinwire.planner import quick_cluster
 from thinwire.report import read_record
 from thinwire.testing.processes import run_processes
+from thinwire.wire.meter import Meter
 from thinwire.wire.virtual import World
 
 FAST, SLOW, VERY_SLOW, HOPELESS = 0.001, 20.0, 200.0, 1e7
@@ -91,6 +93,26 @@ def train(exchange, method="auto", *, stop=24, folder=None, slowdown=1, warm_up=
     return model.weight.tolist(), chosen, said.getvalue(), taken
 
 
+def train_two(exchanges, in_turns=True):
+    """The methods of two models at the end. A step of both takes 1, and each has its exchange."""
+    clock, models = [0.0], [torch.nn.Linear(8, 1), torch.nn.Linear(8, 2)]
+    by_size = {36: exchanges[0], 72: exchanges[1]}
+    optimizers = [torch.optim.SGD(model.parameters(), 0.1) for model in models]
+    with pytest.MonkeyPatch.context() as patch, contextlib.redirect_stderr(io.StringIO()):
+        patch.setattr(StepTimer, "_busy", lambda _: clock[0])
+        patch.setattr(_links, "time_all_reduce", lambda _, nbytes: (0.0, by_size[nbytes]))
+        for index in [0, 1] * 10 if in_turns else [0] * 20 + [1] * 20:
+            if len(running) == index:
+                tw.distribute(models[index], optimizers[index], method="auto", name=str(index))
+            optimizers[index].zero_grad()
+            models[index](torch.ones(8)).sum().backward()
+            clock[0] += 0.5
+            optimizers[index].step()
+        methods = [type(loop.method) for loop in running]
+        tw.finish()
+    return None, methods
+
+
 def trainings(rank, size, folder):
     warnings.filterwarnings("error", "the parameters of rank")
     found = {
@@ -114,6 +136,10 @@ def trainings(rank, size, folder):
         "slow loader": train(2.0, loading=slow_loader),
         "slow workers": train(0.3, loading=lambda stop: slow_loader(stop, workers=8)),
         "fast model": train(0.3),
+        "two cheap": train_two([0.04, 0.04]),
+        "two together": train_two([0.08, 0.08]),
+        "a small critic": train_two([SLOW, FAST]),
+        "a small second stage": train_two([SLOW, FAST], in_turns=False),
     }
     for name, link in (("fast", FAST), ("slow", SLOW)):
         found[f"scaled {name}"] = train(link, overflows=(0, 3, 9))
@@ -157,6 +183,12 @@ class TestTwoRanks:
         assert ranks[0][name][:2] == ranks[0]["ssgd"][:2]
         assert "a step takes 101 s" in ranks[0][name][2]
         assert isinstance(ranks[0]["fast model"][1], Continuous)
+
+    def test_models_that_train_in_turns_share_the_link_and_the_choice(self, ranks):
+        assert ranks[0]["two cheap"][1] == [SSGD, SSGD]
+        assert ranks[0]["two together"][1] == [Continuous, Continuous]
+        assert ranks[0]["a small critic"][1] == [Continuous, Continuous]
+        assert ranks[0]["a small second stage"][1] == [Continuous, SSGD]
 
     def test_warm_up_does_not_change_the_choice(self, ranks):
         assert ranks[0]["warm-up"][1] == ranks[0]["slow"][1]
@@ -207,6 +239,20 @@ class TestTwoRanks:
             assert ranks[0][name][1].pace == "speed"
             assert ranks[0][name][3] > 1.5 * ranks[1][name][3]
         assert ranks[0]["named equal"][3] == ranks[1]["named equal"][3]
+
+
+def test_a_step_lacks_the_waits_for_another_model_also_after_that_has_ended():
+    clock = [0.0]
+    own, other = (mock.Mock(simulated=False, meter=Meter(), now=lambda: clock[0]) for _ in "ab")
+    others = [other]
+    timer = StepTimer([own], others=lambda: others)
+    timer.begin()
+    for _ in range(2):
+        clock[0] += 1 + 5 * len(others)
+        other.meter.phases.spent["wait"] += 5 * len(others) * 10**9
+        timer.end()
+        others.clear()
+    assert timer.seconds == [1, 1]
 
 
 def test_one_process_is_the_plain_loop():

@@ -515,18 +515,18 @@ def update(name, loss):
             param.data -= 1e-4 * param.grad
 
 def train_maker():
-    critic.requires_grad_(False)
+    critic.requires_grad_(False).train(ORDER[0] == "critic")
     update("maker", (critic(maker(torch.randn(16, 8))) - 1).square().mean())
 
 def train_critic():
-    critic.requires_grad_(True)
+    critic.requires_grad_(True).train()
     scores = critic(torch.cat([torch.randn(16, 8), maker(torch.randn(16, 8)).detach()]))
     update("critic", (scores[:16] - 1).square().mean() + scores[16:].square().mean())
 
 def save(step):
     for name in ORDER:
         torch.save(models[name].module.state_dict(), f"{name}.pt" if rank == 0 else "other.pt")
-    state = {name: (optimizers[name].state_dict(), schedulers[name].state_dict()) for name in TRAINED}
+    state = {x: (optimizers[x].state_dict(), schedulers[x].state_dict()) for x in TRAINED}
     torch.save(state | {"step": step}, "state.pt" if rank == 0 else "other.pt")
 
 for step in range(first, first + 20):
@@ -569,9 +569,7 @@ def test_both_models_get_the_method_are_saved_by_one_rank_and_resume(tmp_path, o
     for _ in range(2):
         output, methods = train_gan(tmp_path, order)
         assert methods == ["Continuous", "Continuous"]
-        assert not re.search(
-            "a training step is under way|busy with|restarts|starts without", output
-        )
+        assert not re.search("under way|every step\\.|busy with|restarts|starts without", output)
         ddps = parse_size(re.findall(r"DDP would have sent about ([\d.]+ \w+)", output)[0])
         assert ddps == pytest.approx(2 * 20 * CRITIC_BYTES, rel=0.05)
         for name, last in torch.load(tmp_path / "last-1.pt").items():
@@ -589,6 +587,67 @@ def test_a_model_that_is_updated_by_hand_is_named_counted_and_delays_no_save(tmp
     assert methods == ["Continuous", "SSGD"]
     assert output.count("a further model, a Sequential, keeps DDP's exact gradients") == 1
     assert "busy with something else" not in output
+
+
+BESIDE_PLAIN_DDP = """
+import warnings, thinwire as tw
+warnings.simplefilter("always")
+torch.distributed.init_process_group("gloo")
+model = nn.parallel.DistributedDataParallel(net)
+tw.ddp_hook(model, method="localsgd", every=100)
+plain = nn.parallel.DistributedDataParallel(nn.Linear(8, 8))
+for step, x in enumerate(rows[rank::2].split(4)):
+    loss_of(plain, x).backward()
+    optimizer.zero_grad()
+    loss_of(model, x).backward()
+    optimizer.step()
+    if step == 10 and rank == 0:
+        torch.save(net.state_dict(), "saved.pt")
+tw.finish()
+"""
+
+
+def test_a_save_beside_a_wrapper_that_the_script_has_not_hooked_is_answered_at_once(tmp_path):
+    (tmp_path / "t.py").write_text(COMMON + BESIDE_PLAIN_DDP)
+    command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "t.py"]
+    command[3:3] = ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300)
+    assert done.returncode == 0, done.stderr
+    assert (tmp_path / "saved.pt").exists()
+    assert "busy with something else" not in done.stderr
+
+
+ACCELERATED_GAN = """
+import accelerate
+accelerator = accelerate.Accelerator()
+critic = nn.Linear(8, 1)
+for_critic = torch.optim.SGD(critic.parameters(), 0.01, 0.9)
+maker, critic, optimizer, for_critic = accelerator.prepare(net, critic, optimizer, for_critic)
+first = 10 * os.path.exists("state")
+if first:
+    accelerator.load_state("state")
+for step in range(first, 20):
+    x = rows[rank::2].split(4)[step]
+    for stepping, aim in (for_critic, 0), (optimizer, 1):
+        critic.requires_grad_(not aim)
+        stepping.zero_grad()
+        fake = maker(x)
+        accelerator.backward((critic(fake if aim else fake.detach()) - aim).square().mean())
+        stepping.step()
+    if step == 9:
+        accelerator.save_state("state")
+torch.distributed.destroy_process_group()
+torch.save([*net.parameters(), *critic.parameters()], f"from-{first}-{rank}.pt")
+"""
+
+
+@pytest.mark.usefixtures("frameworks")
+def test_accelerates_checkpoint_resumes_both_models_exactly(tmp_path):
+    for _ in range(2):
+        codes, output = ranks(tmp_path, ACCELERATED_GAN, "--method", LOCAL, "t.py")
+        assert codes == [0, 0], output
+    whole, resumed = (torch.load(tmp_path / f"from-{first}-1.pt") for first in (0, 10))
+    assert all(map(torch.equal, whole, resumed))
 
 
 def test_the_summary_counts_both_models_on_ddps_buckets(tmp_path):

@@ -16,7 +16,11 @@ from torch.nn.parallel import DistributedDataParallel
 
 from thinwire._base.fibers import inside_backward
 from thinwire.loop.core._loop import Loop
+from thinwire.loop.core._model_hooks import add_forward_pre_hook
 from thinwire.loop.core._states import State
+from thinwire.loop.hooks._base import hook_of
+from thinwire.loop.hooks._wrappers import alive
+from thinwire.loop.launch import current_launch
 from thinwire.loop.shared._sharing import Sharing
 from thinwire.methods import Continuous
 
@@ -34,6 +38,20 @@ def train_beside_others(
     for loop in loops:
         loop.before_step.append(partial(_before_step, sharing, loop))
         loop.after_step.append(partial(_after_step, sharing))
+    has_searched = False
+
+    def watch_wrappers() -> None:
+        """After the first step, since a script may wrap further models after it has hooked one."""
+        nonlocal has_searched
+        if not has_searched:
+            has_searched = True
+            for ddp in alive("torch.nn.parallel", "DistributedDataParallel", loops[0].optimizer):
+                if "reducer" in vars(ddp) and not _is_muted(ddp):
+                    undo.callback(add_forward_pre_hook(ddp, before_wrapper))
+
+    # A launcher sees every call of a wrapper, and tells of it.
+    if current_launch().record is None and not loops[0].comm.simulated:
+        loops[0].after_step.append(watch_wrappers)
 
 
 def before_meeting(own: Sharing | None = None) -> None:
@@ -43,9 +61,9 @@ def before_meeting(own: Sharing | None = None) -> None:
         sharing.before_meeting()
 
 
-def before_wrapper(ddp: DistributedDataParallel) -> None:
-    """A wrapper that isn't muted is called. It may send its buffers now, and its gradients next."""
-    if not _sharings or inside_backward():
+def before_wrapper(ddp: DistributedDataParallel, *_: object) -> None:
+    """A wrapper is called. Unless it is muted, it may send its buffers now and gradients next."""
+    if not _sharings or inside_backward() or _is_muted(ddp):
         return
     # Only passes that all ranks make may count, and one rank may evaluate alone.
     sends_gradients = torch.is_grad_enabled() and ddp.require_backward_grad_sync
@@ -53,6 +71,11 @@ def before_wrapper(ddp: DistributedDataParallel) -> None:
     if sends_gradients or ddp.will_sync_module_buffers():
         for sharing in _sharings:
             sharing.before_collective()
+
+
+def _is_muted(ddp: DistributedDataParallel) -> bool:
+    hook = hook_of(ddp.module)
+    return hook is not None and not hook.is_on_buckets
 
 
 def _others(own: Sharing | None) -> list[Sharing]:

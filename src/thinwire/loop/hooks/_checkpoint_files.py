@@ -7,6 +7,7 @@ read with what the best-stocked rank can.
 
 from __future__ import annotations
 
+import itertools
 import json
 import re
 import zipfile
@@ -15,13 +16,13 @@ from pathlib import Path
 
 from thinwire.loop.hooks._group import group_rank, send_files, share
 
-_OF_ONE_RANK = re.compile(r"(thinwire|rng_state|random_states)_\d+\.\w+")
+_OF_ONE_RANK = re.compile(r"(thinwire|rng_state|random_states)_\d+(\.\d+)?\.\w+")
 """Files that each rank writes for itself."""
 
 
-def part_name(rank: int) -> str:
-    """The file of a rank's state in a checkpoint's folder."""
-    return f"thinwire_{rank}.pt"
+def part_name(rank: int, index: int = 0) -> str:
+    """The file of a rank's state in a checkpoint's folder. Further hooks have an index."""
+    return f"thinwire_{rank}.{index}.pt" if index else f"thinwire_{rank}.pt"
 
 
 def readable_files(folder: Path) -> dict[str, int]:
@@ -69,8 +70,11 @@ def complete_folder(folder: Path, usable: Callable[[Mapping[str, int]], bool] = 
     root = max(able, key=lambda rank: len(common[rank]))
     lacking = [name for name in common[root] if name not in own]
     # Without a state of its own, a rank takes what is equal on all ranks from rank 0's.
-    if (first := part_name(0)) in listings[root] and not {first, part_name(group_rank())} & {*own}:
-        lacking.append(first)
+    for index in itertools.count():
+        if (first := part_name(0, index)) not in listings[root]:
+            break
+        if first not in own and part_name(group_rank(), index) not in own:
+            lacking.append(first)
     send_files(folder, root, listings[root], lacking)
     return True
 

@@ -13,6 +13,7 @@ import itertools
 import os
 import weakref
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from thinwire._base.advice import worded
 from thinwire._base.observing import tell
 from thinwire._base.patching import patch, substitute
 from thinwire._base.torch_internals import tree_leaves, tree_map_only
@@ -45,31 +47,36 @@ _HELD = "thinwire: rank 0 holds "
 _gathered: weakref.WeakKeyDictionary[AbstractHook, list[Part]] = weakref.WeakKeyDictionary()
 """On rank 0, the other ranks' states of the last checkpoint, until the training goes on."""
 
-_loaded_from: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
-"""By Accelerator, the folder of a checkpoint that no hook has read yet."""
+_loaded_from: weakref.WeakKeyDictionary[Any, tuple[str, set[int]]] = weakref.WeakKeyDictionary()
+"""By Accelerator, the folder that it has loaded, and the indices of the hooks that have read it."""
+
+_indices_in: weakref.WeakKeyDictionary[Any, set[int]] = weakref.WeakKeyDictionary()
+"""By Accelerator, the indices of its open hooks, by the order in which they began."""
 
 _keys_in: weakref.WeakKeyDictionary[Optimizer, set[str]] = weakref.WeakKeyDictionary()
 """The keys that hooks use in an optimizer's state. With `topk`, each of its models has a hook."""
 
 
-def part_file(folder: str | os.PathLike[str], rank: int) -> Path:
+def part_file(folder: str | os.PathLike[str], rank: int, index: int = 0) -> Path:
     """Where a rank's state lies in a checkpoint's folder."""
-    return Path(folder, part_name(rank))
+    return Path(folder, part_name(rank, index))
 
 
-def write_part(hook: AbstractHook, folder: str | os.PathLike[str]) -> None:
+def write_part(hook: AbstractHook, folder: str | os.PathLike[str], index: int = 0) -> None:
     """Add this rank's state to a checkpoint's folder."""
     part = hook.part()
     if part is not None:
         Path(folder).mkdir(parents=True, exist_ok=True)
-        write_file(part_file(folder, hook.comm.rank), {"part": part})
+        write_file(part_file(folder, hook.comm.rank, index), {"part": part})
 
 
-def read_parts(hook: AbstractHook, folder: str | os.PathLike[str]) -> dict[int, Part]:
+def read_parts(
+    hook: AbstractHook, folder: str | os.PathLike[str], index: int = 0
+) -> dict[int, Part]:
     """This rank's state in a checkpoint's folder, or else rank 0's."""
     for rank in (hook.comm.rank, 0):
-        if part_file(folder, rank).exists():
-            return {rank: read_file(part_file(folder, rank))["part"]}
+        if (file := part_file(folder, rank, index)).exists():
+            return {rank: read_file(file)["part"]}
     return {}
 
 
@@ -168,7 +175,7 @@ def watch_loads(accelerator: Any) -> None:
         return load(input_dir, *args, **kwargs)
 
     def note(models: Any, folder: str) -> None:
-        _loaded_from[accelerator] = folder
+        _loaded_from[accelerator] = folder, set()
 
     patch("accelerate.Accelerator.load_state", load_state, on=accelerator)
     accelerator.register_load_state_pre_hook(note)
@@ -203,10 +210,16 @@ class ScriptCheckpoints:
             models = vars(accelerator).get("_models", ())
             if any(part in members(hook.model) for model in models for part in model.modules()):
                 watch_loads(accelerator)
-                handles.append(accelerator.register_save_state_pre_hook(self._write))
-                handles.append(accelerator.register_load_state_pre_hook(self._read))
-                if (earlier := _loaded_from.pop(accelerator, None)) is not None:
-                    self._read(None, earlier)
+                indices = _indices_in.setdefault(accelerator, set())
+                index = next(index for index in itertools.count() if index not in indices)
+                indices.add(index)
+                hook.undo.callback(indices.discard, index)
+                write, read = partial(self._write, index), partial(self._read, index)
+                handles.append(accelerator.register_save_state_pre_hook(write))
+                handles.append(accelerator.register_load_state_pre_hook(read))
+                folder, readers = _loaded_from.get(accelerator, ("", {index}))
+                if index not in readers:
+                    read(None, folder)
         for handle in handles:
             hook.undo.callback(handle.remove)
         strategy = vars(wrapped).get("_strategy")  # Fabric's
@@ -216,14 +229,17 @@ class ScriptCheckpoints:
                 target = f"lightning.fabric.strategies.Strategy.{name}_checkpoint"
                 hook.undo.callback(substitute(target, ours, on=strategy))
 
-    def _write(self, models: Any, weights: Any, folder: str) -> None:
+    def _write(self, index: int, models: Any, weights: Any, folder: str) -> None:
         self._hook.before_saving()
-        write_part(self._hook, folder)
+        write_part(self._hook, folder, index)
         self._saving = {}
 
-    def _read(self, models: Any, folder: str) -> None:
-        self._loaded = read_parts(self._hook, folder)
-        _loaded_from.clear()
+    def _read(self, index: int, models: Any, folder: str) -> None:
+        parts = read_parts(self._hook, folder, index)
+        # A critic may have begun to train only after that checkpoint.
+        self._loaded = parts if parts or not index else None
+        for _, readers in _loaded_from.values():
+            readers.add(index)
 
     def _save_gathered(self, *args: Any, **kwargs: Any) -> None:
         with self._hook.shared(), contextlib.ExitStack() as undo:
@@ -260,7 +276,9 @@ class ScriptCheckpoints:
                 self._optimizer.param_groups[0][self._key] = parts  # for the next hook
                 raise
         elif lacks and self._hook.comm.rank == 0:
-            advice = ". If this run resumes, load its checkpoint after tw.ddp_hook()"
+            advice = worded(
+                code=". If this run resumes, load its checkpoint after tw.ddp_hook()", flags=""
+            )
             tell(
                 f"the optimizer has a state, but {type(self._hook.method).__name__} starts without "
                 f"one{advice if current_launch().method is None else ''}"

@@ -16,7 +16,7 @@ from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._model_hooks import as_one_model
 from thinwire.loop.core._refuse import SavedOnBuckets
 from thinwire.loop.core._steps import GradientRules
-from thinwire.loop.hooks._base import AbstractHook
+from thinwire.loop.hooks._base import AbstractHook, open_hooks
 from thinwire.loop.hooks._beside import before_meeting, train_beside_others
 from thinwire.loop.hooks._buckets import by_buckets
 from thinwire.loop.hooks._reducer import free_buckets
@@ -110,7 +110,8 @@ class LoopHook(AbstractHook):
         if self._ddp is not None:
             self.sharing = Sharing(self.model, self.loops, self.undo)
             self.undo.callback(watch_files(self.sharing))
-            self.waits = Waits(self.loops[-1], self.sharing, self.leave, self.undo)
+            is_further = any(isinstance(hook, LoopHook) and hook.waits for hook in open_hooks)
+            self.waits = Waits(self.loops[-1], self.sharing, self.leave, self.undo, is_further)
             train_beside_others(self.sharing, self.loops, self.undo)
 
     def mute_ddp(self) -> None:

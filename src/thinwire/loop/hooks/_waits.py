@@ -69,6 +69,7 @@ class Waits:
         sharing: is told of collectives and barriers.
         close: ends the hook, with the error that ends the script or None.
         undo: takes what is to be undone at the hook's end.
+        is_further: whether another model's hook watches the same collectives, and tells of them.
 
     Attributes:
         entered: collectives of all ranks so far, whenever they came.
@@ -81,6 +82,7 @@ class Waits:
         sharing: Sharing,
         close: Callable[[BaseException | None], None],
         undo: contextlib.ExitStack,
+        is_further: bool = False,
     ):
         self.entered, self.inside_optimizer = 0, False
         self._loop, self._sharing, self._close = loop, sharing, close
@@ -88,7 +90,7 @@ class Waits:
         self._seconds, self._steps, self._steps_with = 0.0, 0, 0
         self._began: float | None = None
         self._this_step: list[tuple[tuple[str, str, str], float]] = []
-        self._reported = bool(loop.comm.rank)
+        self._reported = bool(loop.comm.rank) or is_further
         loop.after_step.append(self._after_step)
         names = (*COLLECTIVES.split(), "destroy_process_group")
         undo.callback(patch_everywhere("torch.distributed", names, self._around))

@@ -320,7 +320,7 @@ class Sharing:
             # That it evaluates is a guess, so there is no warning where the mean can't be had.
             if self._passes_without_grad.is_rare(self.loop.steps) and self.local:
                 self._request()
-        elif self.showing or not self.local or self._inside_step:
+        elif self.showing or not self.local or self._inside_step or _is_critic(module, args):
             return
         elif self._trains_in_train_mode or not torch.is_grad_enabled():
             frequent = self._used_every_step("forward")
@@ -550,6 +550,13 @@ class Sharing:
         }
         for name, values in find_mean(self.loop.control, Weights(state, {})).params.items():
             state[name].copy_(values)
+
+
+def _is_critic(module: nn.Module, args: Any) -> bool:
+    """Whether a frozen model judges the output of another, which is being trained."""
+    has_graph = any(isinstance(x, torch.Tensor) and x.grad_fn is not None for x in args)
+    is_recorded = has_graph and torch.is_grad_enabled()
+    return is_recorded and not any(param.requires_grad for param in module.parameters())
 
 
 def has_modes(optimizer: Any) -> bool:

@@ -191,9 +191,7 @@ class _Hooking:
         self, ddp: DistributedDataParallel, args: Any, kwargs: Any, then: Callable[..., None] | None
     ) -> None:
         self._hook(ddp)
-        hook = hook_of(ddp.module)
-        if hook is None or hook.is_on_buckets:
-            before_wrapper(ddp)
+        before_wrapper(ddp)
         if self._unequal is not None:
             self._unequal.before_forward(ddp, args, kwargs)
         if then is not None:
