@@ -133,7 +133,7 @@ def trainings(rank, size, folder):
         "short": train(SLOW, steps=60),
         "encoder": train(6.0, before=100),
         "work after the step": train(2.0, after=100),
-        "slow loader": train(2.0, loading=slow_loader),
+        "slow loader": train(6.0, loading=slow_loader),
         "slow workers": train(0.3, loading=lambda stop: slow_loader(stop, workers=8)),
         "fast model": train(0.3),
         "two cheap": train_two([0.04, 0.04]),

@@ -577,6 +577,17 @@ def test_both_models_get_the_method_are_saved_by_one_rank_and_resume(tmp_path, o
     assert output.count("auto resumes with the checkpoint's method") == 2
 
 
+def test_a_checkpoint_of_a_critic_that_was_on_plain_ddp_gives_both_models_the_method(tmp_path):
+    train_gan(tmp_path)
+    state = torch.load(tmp_path / "state.pt")
+    del state["critic"][0]["param_groups"][0]["thinwire"]
+    torch.save(state, tmp_path / "state.pt")
+    output, methods = train_gan(tmp_path)
+    assert methods == ["Continuous", "Continuous"]
+    assert "for a further model, auto chose" in output
+    assert "tw.ddp_hook" not in output
+
+
 def test_all_ranks_save_the_mean_of_both_models(tmp_path):
     output, _ = train_gan(tmp_path, savers=(0, 1), method="localsgd:every=8")
     assert "its own model" not in output

@@ -194,20 +194,17 @@ class Chooser:
         self._first.wait_for_device()
         self._has_surveyed = True
         seconds = self._timer.elapsed()
+        step = len(self._timer.seconds) + 1
+        loading = self._timer.loading
+        # A loader's workers bring their first batches at once, so its speed shows after those.
+        is_seen_whole = self._comm.simulated or step > max(loading.workers, 1)
+        elsewhere = loading.total if is_seen_whole else loading.total + _UNSEEN
         # Twice the time: one quick step shouldn't rule exact training out.
-        longest = 2 * (seconds + self._timer.mean_loading() + self._unseen())
+        longest = 2 * (seconds + elsewhere / step)
         with self._first.aside():
             if advice := self._advise(longest, may_go_by_speed=False):
                 self._follow(advice)
         self._timer.begin(ago=seconds)
-
-    def _unseen(self) -> float:
-        """The seconds of a step that may not have been timed yet. A loader's workers bring their
-        first batches at once, so its speed shows only after those."""
-        step = len(self._timer.seconds) + 1
-        if self._comm.simulated or step > max(self._timer.loading.workers, 1):
-            return 0.0
-        return _UNSEEN / step
 
     def after_step(self, loop: Loop) -> None:
         """See `Choosing`."""

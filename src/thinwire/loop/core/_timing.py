@@ -60,10 +60,6 @@ class StepTimer:
         """Whether no step is being timed."""
         return self._began is None
 
-    def mean_loading(self) -> float:
-        """The mean wait for a loader in the steps so far, and in the one under way."""
-        return statistics.fmean([*self._loaded, self.loading.steady - self._loaded_before])
-
     def elapsed(self) -> float:
         """The seconds of the step under way; 0 in a pause."""
         return 0.0 if self._began is None else self._busy() - self._began
