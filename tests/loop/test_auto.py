@@ -6,6 +6,7 @@ import contextlib
 import io
 import itertools
 import warnings
+from unittest import mock
 
 import pytest
 import torch
@@ -13,17 +14,43 @@ import torch
 import thinwire as tw
 from thinwire.cluster import Cluster, Node, Site
 from thinwire.loop.auto import _chooser, _links
+from thinwire.loop.core import _timing
 from thinwire.loop.core._running import running
 from thinwire.loop.core._timing import StepTimer
+from thinwire.loop.data._timing import LoadingClock
 from thinwire.measure.host import memory_facts
 from thinwire.methods import SSGD, Continuous
 from thinwire.planner import quick_cluster
 from thinwire.report import read_record
 from thinwire.testing.processes import run_processes
+from thinwire.wire.meter import Meter
 from thinwire.wire.virtual import World
 
 FAST, SLOW, VERY_SLOW, HOPELESS = 0.001, 20.0, 200.0, 1e7
 """Seconds of an exchange; a step takes 1."""
+
+
+class Slow:
+    """A data set of step numbers. So many batches come at once, after 100 s for each."""
+
+    seconds = 0.0
+
+    def __init__(self, length, burst):
+        self.length, self.burst = length, burst
+
+    def __len__(self):
+        return self.length
+
+    def __getitem__(self, index):
+        Slow.seconds += 0 if index % self.burst else 100 * self.burst
+        return index
+
+
+def slow_loader(length, workers=0):
+    batches = iter(torch.utils.data.DataLoader(Slow(length, workers or 1), batch_size=None))
+    # Real workers would have clocks of their own.
+    batches._num_workers = workers
+    return batches
 
 
 def train(exchange, method="auto", *, stop=24, folder=None, slowdown=1, warm_up=0, **more):
@@ -31,6 +58,7 @@ def train(exchange, method="auto", *, stop=24, folder=None, slowdown=1, warm_up=
     rank, clock, taken = tw.rank(), [0.0], 0
     rounds, overflows, split = (more.pop(key, ()) for key in ("rounds", "overflows", "split"))
     spare, lr = more.pop("spare", 1e9), more.pop("lr", 0.003)
+    before, after, loading = (more.pop(key, None) for key in ("before", "after", "loading"))
     torch.manual_seed(0)
     model = torch.nn.Linear(64, 8)
     groups = [[model.weight], [model.bias]] if split else [model.parameters()]
@@ -40,10 +68,12 @@ def train(exchange, method="auto", *, stop=24, folder=None, slowdown=1, warm_up=
         patch.setattr(StepTimer, "_busy", lambda _: clock[0])
         patch.setattr(_links, "time_all_reduce", lambda *_: (0.0, exchange))
         patch.setattr(_chooser, "spare_host_memory", lambda: spare if rank else 1e9)
+        patch.setattr(_timing, "LoadingClock", lambda _: LoadingClock(lambda: Slow.seconds))
         with tw.distribute(model, optimizers, method=method, **more):
             first = tw.load(folder).steps if folder else 0
             steps = itertools.chain.from_iterable(tw.rounds(stop)) if rounds else range(first, stop)
-            for step in steps:
+            for step in steps if loading is None else loading(stop):
+                clock[0] += before or 0
                 x = torch.randn(4, 64, generator=torch.Generator().manual_seed(2 * step + rank))
                 factor = torch.inf if rank and step in overflows else 1.0
                 scaler.scale(model(x).square().mean() * factor).backward()
@@ -55,11 +85,32 @@ def train(exchange, method="auto", *, stop=24, folder=None, slowdown=1, warm_up=
                     scaler.step(optimizer)
                     optimizer.zero_grad()
                 scaler.update()
+                clock[0] += after or 0
                 taken += 1
             if folder:
                 tw.save(folder)
             (chosen,) = {loop.method for loop in running}
     return model.weight.tolist(), chosen, said.getvalue(), taken
+
+
+def train_two(exchanges, in_turns=True):
+    """The methods of two models at the end. A step of both takes 1, and each has its exchange."""
+    clock, models = [0.0], [torch.nn.Linear(8, 1), torch.nn.Linear(8, 2)]
+    by_size = {36: exchanges[0], 72: exchanges[1]}
+    optimizers = [torch.optim.SGD(model.parameters(), 0.1) for model in models]
+    with pytest.MonkeyPatch.context() as patch, contextlib.redirect_stderr(io.StringIO()):
+        patch.setattr(StepTimer, "_busy", lambda _: clock[0])
+        patch.setattr(_links, "time_all_reduce", lambda _, nbytes: (0.0, by_size[nbytes]))
+        for index in [0, 1] * 10 if in_turns else [0] * 20 + [1] * 20:
+            if len(running) == index:
+                tw.distribute(models[index], optimizers[index], method="auto", name=str(index))
+            optimizers[index].zero_grad()
+            models[index](torch.ones(8)).sum().backward()
+            clock[0] += 0.5
+            optimizers[index].step()
+        methods = [type(loop.method) for loop in running]
+        tw.finish()
+    return None, methods
 
 
 def trainings(rank, size, folder):
@@ -80,6 +131,15 @@ def trainings(rank, size, folder):
         "named equal": train(FAST, "continuous", slowdown=3, rounds=True, pace="equal"),
         "scaled ssgd": train(FAST, "ssgd", overflows=(0, 3, 9)),
         "short": train(SLOW, steps=60),
+        "encoder": train(6.0, before=100),
+        "work after the step": train(2.0, after=100),
+        "slow loader": train(6.0, loading=slow_loader),
+        "slow workers": train(0.3, loading=lambda stop: slow_loader(stop, workers=8)),
+        "fast model": train(0.3),
+        "two cheap": train_two([0.04, 0.04]),
+        "two together": train_two([0.08, 0.08]),
+        "a small critic": train_two([SLOW, FAST]),
+        "a small second stage": train_two([SLOW, FAST], in_turns=False),
     }
     for name, link in (("fast", FAST), ("slow", SLOW)):
         found[f"scaled {name}"] = train(link, overflows=(0, 3, 9))
@@ -115,6 +175,20 @@ class TestTwoRanks:
     def test_a_fast_link_gives_the_bits_of_ssgd(self, ranks):
         assert ranks[0]["fast"][:2] == ranks[0]["ssgd"][:2]
         assert ranks[0]["scaled fast"][:2] == ranks[0]["scaled ssgd"][:2]
+
+    @pytest.mark.parametrize(
+        "name", ["encoder", "work after the step", "slow loader", "slow workers"]
+    )
+    def test_what_the_script_does_outside_the_model_belongs_to_the_step(self, ranks, name):
+        assert ranks[0][name][:2] == ranks[0]["ssgd"][:2]
+        assert "a step takes 101 s" in ranks[0][name][2]
+        assert isinstance(ranks[0]["fast model"][1], Continuous)
+
+    def test_models_that_train_in_turns_share_the_link_and_the_choice(self, ranks):
+        assert ranks[0]["two cheap"][1] == [SSGD, SSGD]
+        assert ranks[0]["two together"][1] == [Continuous, Continuous]
+        assert ranks[0]["a small critic"][1] == [Continuous, Continuous]
+        assert ranks[0]["a small second stage"][1] == [Continuous, SSGD]
 
     def test_warm_up_does_not_change_the_choice(self, ranks):
         assert ranks[0]["warm-up"][1] == ranks[0]["slow"][1]
@@ -165,6 +239,20 @@ class TestTwoRanks:
             assert ranks[0][name][1].pace == "speed"
             assert ranks[0][name][3] > 1.5 * ranks[1][name][3]
         assert ranks[0]["named equal"][3] == ranks[1]["named equal"][3]
+
+
+def test_a_step_lacks_the_waits_for_another_model_also_after_that_has_ended():
+    clock = [0.0]
+    own, other = (mock.Mock(simulated=False, meter=Meter(), now=lambda: clock[0]) for _ in "ab")
+    others = [other]
+    timer = StepTimer([own], others=lambda: others)
+    timer.begin()
+    for _ in range(2):
+        clock[0] += 1 + 5 * len(others)
+        other.meter.phases.spent["wait"] += 5 * len(others) * 10**9
+        timer.end()
+        others.clear()
+    assert timer.seconds == [1, 1]
 
 
 def test_one_process_is_the_plain_loop():

@@ -81,6 +81,7 @@ class Sharing:
         loop: the last of the loops, whose steps and connections count.
         resumable_at: the step at which an own loop has last called `tw.state_dict()`.
         saved: the step whose mean the script has last saved or changed, and the mean's digests.
+        before_waiting: called before this rank waits for the others to find the mean.
     """
 
     def __init__(self, module: nn.Module, loops: Sequence[Loop], undo: contextlib.ExitStack):
@@ -91,6 +92,7 @@ class Sharing:
         self._service = AveragingService(self.loop.comm, own_loop=not hooked) if served else None
         self.resumable_at = -1
         self.saved: tuple[int, dict[str, str]] = -1, {}
+        self.before_waiting: Callable[[], None] = lambda: None
         self._thread = this_thread()
         self._until_training = contextlib.ExitStack()
         self._optimizer_mode = "train"
@@ -197,6 +199,7 @@ class Sharing:
         ranks enter. Blocks."""
         with self._within(View.TOGETHER):
             self._publish()
+            self.before_waiting()
             with caught_up():
                 self._swap_in(self._find_mean(self.model.weights()))
                 yield
@@ -266,6 +269,7 @@ class Sharing:
         if self._inside_step:
             return "a training step is under way"
         self._publish()
+        self.before_waiting()
         answer = self._service.request(self._moment, wake_waiting)
         if isinstance(answer, str):
             self._refusal = situation, answer
@@ -297,6 +301,12 @@ class Sharing:
             if holds_shared_model(loop):
                 self.model.note_shared(loop.flat.params)
 
+    def after_other_step(self) -> None:
+        """Another model has stepped. A pass through this one may have served only that step, as a
+        frozen critic's does, so no backward pass is awaited any more."""
+        if self._gradients is not None:
+            self._gradients = []
+
     def _on_epoch(self, plain: Callable[..., Any], loader: Any) -> Any:
         """Rank 0 may be saving the epoch that has just ended, while this rank goes on."""
         self._epoch_began = True
@@ -310,7 +320,7 @@ class Sharing:
             # That it evaluates is a guess, so there is no warning where the mean can't be had.
             if self._passes_without_grad.is_rare(self.loop.steps) and self.local:
                 self._request()
-        elif self.showing or not self.local or self._inside_step:
+        elif self.showing or not self.local or self._inside_step or _is_critic(module, args):
             return
         elif self._trains_in_train_mode or not torch.is_grad_enabled():
             frequent = self._used_every_step("forward")
@@ -540,6 +550,13 @@ class Sharing:
         }
         for name, values in find_mean(self.loop.control, Weights(state, {})).params.items():
             state[name].copy_(values)
+
+
+def _is_critic(module: nn.Module, args: Any) -> bool:
+    """Whether a frozen model judges the output of another, which is being trained."""
+    has_graph = any(isinstance(x, torch.Tensor) and x.grad_fn is not None for x in args)
+    is_recorded = has_graph and torch.is_grad_enabled()
+    return is_recorded and not any(param.requires_grad for param in module.parameters())
 
 
 def has_modes(optimizer: Any) -> bool:
