@@ -569,6 +569,7 @@ def _show(error: BaseException) -> None:
     trace = error.__traceback__
     while trace is not None and trace.tb_frame.f_code.co_filename == __file__:
         trace = trace.tb_next
+    sys.last_value = error
     with contextlib.suppress(SystemExit):
         sys.excepthook(type(error), error.with_traceback(trace), trace)
 

@@ -118,6 +118,8 @@ def _make_group(call: _Call, given: dict[str, Any]) -> Any:
     if _state.backend:  # later groups follow the default one
         given |= {"backend": _state.backend, "backend_options": None, "device_id": None}
     group, store = call()
+    if isinstance(group, WireGroup):
+        group.stand_in_for(resolved(backend))
     if isinstance(group, WireGroup) and _state.shown != WIRE:
         # `get_backend` reads this table. Scripts import that function by name, so it isn't patched.
         c10d._world.pg_map[group] = (_state.shown or resolved(backend), store)

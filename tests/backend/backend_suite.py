@@ -164,6 +164,87 @@ def messages_come_from_any_source(rank, size):
 
 
 @check
+def a_barrier_settles_the_messages_before_it(rank, size):
+    other = dist.new_group()
+    for source in (1, None):
+        x = of(rank, 500_000)
+        if rank == 1:
+            dist.send(x, 2)
+        request = dist.irecv(x, source) if rank == 2 else None
+        if dist.group.WORLD.name() == "gloo" and request:  # its data may still be on the way
+            request.wait()
+        dist.barrier(other)
+        same(x, of(min(rank, 1), 500_000))
+
+
+@check
+def a_message_fits_into_a_longer_buffer(rank, size):
+    if rank == 0:
+        dist.send(torch.tensor([1.0, 2.0]), 1)
+        dist.send(torch.tensor([258], dtype=torch.int16), 1)
+    if rank == 1:
+        dist.recv(x := torch.full((3,), 9.0), 0)
+        assert dist.recv(data := torch.zeros(3, dtype=torch.uint8)) == 0
+        assert (x.tolist(), data.tolist()) == ([1, 2, 9], [2, 1, 0])
+
+
+@check
+def the_groups_methods_take_torchs_short_signatures(rank, size):
+    group, limit = dist.group.WORLD, timedelta(seconds=100)
+    every = stacked(size, size, 2)
+    group.allreduce(x := of(rank, size, 2), op=ReduceOp.MAX).wait()
+    group.allreduce(tensors=[y := of(rank, size, 2)], op=ReduceOp.MIN, timeout=limit).wait()
+    same([x, y], [every.amax(0), every.amin(0)])
+    group.broadcast(tensor=(x := of(rank, size, 2)), root=2).wait()
+    same(x, every[2])
+    group.reduce(x := of(rank, size, 2), 1, ReduceOp.MAX, limit).wait()
+    assert rank != 1 or x.equal(every.amax(0))
+    group.allgather(list(x := torch.empty_like(every)), input_tensor=every[rank]).wait()
+    same(x, every)
+    x = torch.zeros_like(every)
+    group.gather(list(x) if rank == 1 else [], every[rank], 1).wait()
+    assert rank != 1 or x.equal(every)
+    group.scatter(x := torch.empty(size, 2), list(every) if rank == 2 else [], root=2).wait()
+    same(x, every[rank])
+    group.reduce_scatter(x := torch.empty(2), list(of(rank, size, 2)), op=ReduceOp.MAX).wait()
+    same(x, every.amax(0)[rank])
+    group.alltoall_base(x := torch.empty(size, 2), every[rank], [], [], timeout=limit).wait()
+    same(x, every[:, rank])
+    group.barrier(timeout=limit).wait()
+    before = group._get_sequence_number_for_group()
+    group.barrier().wait()
+    assert group._get_sequence_number_for_group() == before + 1
+    assert group._get_backend(torch.device("cpu")).options._timeout == timedelta(seconds=120)
+
+
+@check
+def a_rank_may_give_several_tensors(rank, size):
+    group = dist.group.WORLD
+
+    def own():
+        return [torch.tensor([rank + 1.0]), torch.tensor([10.0 * rank])]
+
+    group.allreduce(both := own()).wait()
+    assert [x.item() for x in both] == [36, 36]
+    options = dist.BroadcastOptions()
+    options.rootRank = 2
+    options.rootTensor = 1
+    group.broadcast(both := own(), options).wait()
+    assert [x.item() for x in both] == [20, 20]
+    rows = [[torch.empty(1) for _ in range(2 * size)] for _ in range(2)]
+    group.allgather(rows, own()).wait()
+    assert [torch.cat(row).tolist() for row in rows] == [[1, 0, 2, 10, 3, 20]] * 2
+
+
+@check
+def a_meta_tensor_needs_no_other_rank(rank, size):
+    if rank == 0:
+        dist.all_reduce(torch.ones(2, device="meta"))
+    dist.all_reduce(x := torch.tensor(1))
+    assert x == size
+
+
+@check
 def several_tensors_are_gathered_at_once(rank, size):
     got = [[torch.empty(1), torch.empty(2, 1)] for _ in range(size)]
     with warnings.catch_warnings(action="ignore"):  # it is deprecated
@@ -332,6 +413,18 @@ def ddp_joins_ranks_with_fewer_batches(rank, size):
     weights = nn.utils.parameters_to_vector(ddp.parameters()).detach()
     dist.all_gather(everybody := [torch.empty_like(weights) for _ in range(size)], weights)
     same(everybody, [weights] * size)
+
+
+@check
+def ddp_divides_by_the_ranks_that_have_not_joined(rank, size):
+    net = nn.Linear(1, 1, bias=False)
+    net.register_buffer("broadcast_in_each_step", torch.zeros(1))
+    ddp = DistributedDataParallel(net)
+    with ddp.join(divide_by_initial_world_size=False):
+        for _ in range(1 + rank):
+            ddp.zero_grad()
+            ddp(torch.full((1,), 6.0)).sum().backward()
+            assert net.weight.grad.item() == 6
 
 
 def run_checks(rank, size):

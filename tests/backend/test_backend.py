@@ -1,20 +1,23 @@
 """torch.distributed on the wire: one suite beside gloo, what goes beyond gloo, and failures."""
 
+import gc
 import os
 import sys
 import threading
+import weakref
 from datetime import timedelta
 from pathlib import Path
 
+import collective_sequences
 import pytest
 import torch
 import torch.distributed as dist
 from simulated_card import needs_card, simulate_card
 from torch.nn.parallel import DistributedDataParallel
 
-from thinwire._backend import work
+from thinwire._backend import call
 from thinwire._backend.connections import METER
-from thinwire.errors import PeerDiedError, PeerFinishedError
+from thinwire.errors import DeadlineError, InputError, PeerDiedError, PeerFinishedError
 from thinwire.testing.processes import Ended, run_processes
 from thinwire.wire.sockets import connect
 
@@ -49,6 +52,45 @@ def error_of(function, *args, **kwargs):
     return "no error"
 
 
+def kept_tensors(rank):
+    """The operations whose tensors outlive them without the collector of cycles."""
+    calls = {
+        "all_reduce": dist.all_reduce,
+        "broadcast": lambda x: dist.broadcast(x, 0),
+        "all_gather": lambda x: dist.all_gather_into_tensor(x, x[:5000]),
+        "message": lambda x: (dist.send if rank else dist.recv)(x, 1 - rank),
+        "failure": lambda x: error_of(dist.all_reduce, x[: 1 + rank]),
+    }
+    kept = []
+    gc.disable()
+    for name, function in calls.items():
+        function(x := torch.ones(10_000))
+        storage = weakref.ref(x.untyped_storage())
+        del x
+        kept += [name] * (storage() is not None)
+    gc.enable()
+    return kept
+
+
+def kinds_of_errors(rank):
+    """Whether each error is torch's, and also the one of thinwire that suits it."""
+    moment, side = timedelta(seconds=0.05), dist.new_group()
+    calls = [
+        (InputError, lambda: dist.all_reduce(torch.ones(1 + rank))),
+        (InputError, lambda: dist.group.WORLD.broadcast(torch.ones(1), 2)),
+        (DeadlineError, lambda: dist.irecv(torch.ones(1), 1 - rank, tag=9).wait(moment)),
+        (DeadlineError, lambda: dist.irecv(torch.ones(1), tag=8).wait(moment)),
+    ]
+    calls += [(DeadlineError, lambda: dist.monitored_barrier(side, moment))] * (rank == 0)
+    are_both = []
+    for kind, function in calls:
+        try:
+            function()
+        except dist.DistBackendError as error:
+            are_both.append(isinstance(error, kind))
+    return are_both
+
+
 def scenarios(rank, size):
     dist.init_process_group("nccl")  # on any host, since the wire takes its place
     seen = {}
@@ -71,10 +113,24 @@ def scenarios(rank, size):
     dist.all_gather_into_tensor(flat := torch.empty(4), torch.full((1, 2), float(rank)))
     seen["like NCCL"] = small.float().tolist(), [x.tolist() for x in parts], flat.tolist()
 
+    scaled_sum = dist._make_nccl_premul_sum(2.0 + rank)
+    dist.all_reduce(small := torch.ones(1), scaled_sum)
+    dist.all_reduce(large := torch.ones(5000), scaled_sum)
+    dist.reduce_scatter_tensor(part := torch.empty(1), torch.ones(2), scaled_sum)
+    seen["scaled sums"] = [x.unique().tolist() for x in (small, large, part)]
+
+    requests = [dist.irecv(own := torch.zeros(2), rank), dist.isend(torch.ones(2), rank)]
+    requests += [dist.isend(torch.full((1,), 2.0), rank), dist.irecv(own[1:], rank)]
+    dist.barrier()
+    seen["to itself"] = own.tolist(), requests[0].source_rank()
+
+    seen["kept"] = kept_tensors(rank)
+    seen["kinds"] = kinds_of_errors(rank)
     seen["refused"] = [
-        error_of(dist.all_reduce, torch.ones(1), dist._make_nccl_premul_sum(2.0)),
+        error_of(dist.all_reduce, torch.ones(1).int(), dist._make_nccl_premul_sum(2.0)),
         error_of(dist.all_reduce, torch.ones(1), dist.ReduceOp.BOR),
         error_of(dist.broadcast, torch.ones(1).to_sparse(), 0),
+        error_of(dist.group.WORLD.reduce, [torch.ones(1), torch.ones(1)]),
     ]
     seen["unlike sizes"] = error_of(dist.all_reduce, torch.ones(1 + rank))
 
@@ -124,12 +180,29 @@ def test_calls_that_only_nccl_takes_work_too(seen):
     assert [result["like NCCL"] for result in seen] == [([2, 2], [[0], [1, 1]], [0, 0, 1, 1])] * 2
 
 
+def test_a_premul_sum_scales_each_ranks_tensor_by_its_own_factor(seen):
+    assert [result["scaled sums"] for result in seen] == [[[5.0]] * 3] * 2
+
+
+def test_a_rank_may_send_to_itself(seen):
+    assert [result["to itself"] for result in seen] == [([1, 2], 0), ([1, 2], 1)]
+
+
+def test_an_ended_operation_holds_no_tensor(seen):
+    assert [result["kept"] for result in seen] == [[], []]
+
+
+def test_errors_are_torchs_and_thinwires(seen):
+    assert [result["kinds"] for result in seen] == [[True] * 5, [True] * 4]
+
+
 def test_the_rest_is_refused_by_name(seen):
     start = "UnsupportedError: thinwire's backend of torch.distributed doesn't support "
     assert [text.removeprefix(start) for text in seen[0]["refused"]] == [
-        "ReduceOp.PREMUL_SUM",
+        "ReduceOp.PREMUL_SUM of torch.int32",
         "ReduceOp.BOR of torch.float32",
         "broadcast of a torch.sparse_coo tensor",
+        "2 tensors of one rank in this operation",
     ]
 
 
@@ -159,8 +232,8 @@ def rank_1_leaves(rank, size, how):
     if how.startswith("dies"):
         os._exit(3)
     try:
-        if how == "raises":
-            raise KeyError("no such column")
+        if how == "exits":
+            sys.exit("no such column")
     finally:
         dist.destroy_process_group()
 
@@ -170,16 +243,34 @@ def rank_1_leaves(rank, size, how):
     [
         ("dies", PeerDiedError, "died: its connection closed"),
         ("dies in DDP", RuntimeError, "died: its connection closed"),
-        ("raises", PeerDiedError, "KeyError: 'no such column'"),
+        ("exits", PeerDiedError, "no such column"),
         ("finishes", PeerFinishedError, "which has finished"),
     ],
 )
 def test_a_wait_ends_with_the_name_of_the_rank_that_left(how, kind, text):
     error, other = run_processes(rank_1_leaves, 2, how, env=FORCED)
     assert isinstance(error, kind), error
+    assert isinstance(error, RuntimeError)
     assert "rank 1 (" in str(error)
     assert text in str(error)
     assert (other == Ended(3)) is how.startswith("dies")
+
+
+def sequences_on_both(rank, size):
+    values = {}
+    base = dist.TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
+    for setting in ("torch", "thinwire"):
+        os.environ["THINWIRE_BACKEND"] = setting
+        store = dist.PrefixStore(setting, base)
+        dist.init_process_group("gloo", store=store, rank=rank, world_size=size)
+        values[dist.get_backend()] = collective_sequences.values_by_seed(range(15), "cpu")
+        dist.destroy_process_group()
+    return values
+
+
+def test_random_sequences_give_the_values_of_gloo():
+    for values in run_processes(sequences_on_both, 3, env={"LOCAL_WORLD_SIZE": "3"}):
+        assert values["thinwire"] == values["gloo"]
 
 
 def twice(rank, size):
@@ -200,10 +291,10 @@ def test_a_destroyed_group_leaves_no_thread_and_the_next_is_chosen_anew(size):
 
 
 def on_a_card(rank, size):
-    """Copies to the host arrive late, and futures complete on their own threads, as with CUDA."""
+    """Copies to the host arrive late, and a thread of its own writes the results, as with CUDA."""
     card = simulate_card()
     os.environ["PYTORCH_DDP_USE_SIDE_STREAM"] = "0"  # DDP takes only streams of torch's own
-    work._THREAD_SAFE = (card.device.type,)
+    call._THREAD_SAFE = (card.device.type,)
     dist.init_process_group("nccl")
     model, inputs = (
         backend_suite.layers(rank).to(card.device),
@@ -226,4 +317,4 @@ def on_a_card(rank, size):
 @needs_card
 def test_on_a_card_the_communication_thread_never_touches_its_memory():
     for result in run_processes(on_a_card, 2, env=FORCED):
-        assert result == (pytest.approx(0, abs=1e-6), [0, 1], {"thinwire-future"})
+        assert result == (pytest.approx(0, abs=1e-6), [0, 1], {"thinwire-copy"})

@@ -62,6 +62,15 @@ def refusal(function, *args):
         return str(error)
 
 
+def settled_by_a_barrier(rank):
+    """The barrier's packets pass through rank 0, so they can overtake a long message."""
+    x = torch.full((5_000_000,), rank)
+    if rank:
+        (dist.isend if rank == 2 else dist.irecv)(x, 3 - rank)
+    dist.barrier()
+    return rank == 0 or x[-1].item() == 2
+
+
 def collectives(rank, size):
     allow_losses(Decider(lambda: True, lambda *_: None))
     dist.init_process_group("gloo")
@@ -69,6 +78,7 @@ def collectives(rank, size):
     noted, seen = [], {}
     estimates.on_estimate.append(lambda: noted.append(1))
     dist.barrier()
+    seen["settled"] = settled_by_a_barrier(rank)
     if rank == 2:
         die_unheard_by(1)
     seen["before"] = reduced([1.0 + rank])  # rank 0 passes rank 2's number on
@@ -104,6 +114,7 @@ def test_survivors_get_equal_estimates_and_nothing_in_place_of_a_lost_ranks_data
     assert seen == other
     assert all("rank 2 is lost" in text for text in [*seen.pop("refused"), of_subgroup])
     assert seen == {
+        "settled": True,
         "before": [6.0],
         "large": ([0, 1, 0], {2}),
         "broadcasts": [[0], [1], [0], [1]],

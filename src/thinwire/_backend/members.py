@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
 from typing import TypeVar, cast
 
+from thinwire._backend.errors import DeadlineError
 from thinwire._backend.estimates import Repeats, refuse
 from thinwire.wire._survivors import among_survivors, lost_ranks, post_to_all
 from thinwire.wire.among import Among
-from thinwire.wire.base import ANY, Arrival, Comm, Posted, Tag
+from thinwire.wire.base import ANY, LOOK, Arrival, Comm, Posted, Tag
 from thinwire.wire.packet import Packet
 from thinwire.wire.sockets import SocketComm
 
@@ -57,16 +59,32 @@ class Members(Among):
         posts = post_to_all(self._comm, others, packet, tag)
         self.last_posts.update(zip(others, posts, strict=False))
 
-    def packet_of(self, src: int, tag: str) -> Packet | None:
+    def post_to_self(self, packet: Packet, tag: Tag) -> None:
+        """Leave a packet for this rank's own `poll`."""
+        cast(SocketComm, self._comm).post_to_self(packet, tag)
+
+    def packet_of(self, src: int, tag: str, timeout: float | None = None) -> Packet | None:
         """The next packet of a member, or None if it is lost and the group `goes_on`. Blocks."""
-        packet = self._comm.wait(self._ranks[src], tag, self._timeout).packet
+        timeout = self._timeout if timeout is None else timeout
+        packet = self._comm.wait(self._ranks[src], tag, timeout).packet
         if packet is None and not self.goes_on:
             refuse(tag, self.rank_in_run(src))
         return packet
 
-    def poll(self, src: int, tag: str) -> Packet | None:
-        """The next packet of a member, or None if none has come. Doesn't block."""
-        return cast(SocketComm, self._comm).poll(self._ranks[src], tag)
+    def poll(self, src: int, tag: str, key: str) -> Packet | None:
+        """The packet that a member's task of this key has sent, or None. Doesn't block."""
+        return cast(SocketComm, self._comm).poll(self._ranks[src], tag, key)
+
+    def until(self, done: Callable[[], bool], pause: float = LOOK) -> None:
+        """See `SocketComm`."""
+        cast(SocketComm, self._comm).until(done, pause)
+
+    def until_timeout(self, done: Callable[[], bool], what: str) -> None:
+        """As `until`, for at most the group's timeout."""
+        deadline = time.monotonic() + self._timeout
+        self.until(lambda: done() or time.monotonic() > deadline)
+        if not done():
+            raise DeadlineError(f"rank {self._comm.rank} waited {self._timeout:g} s for {what}")
 
     def among_survivors(self, program: Callable[[Members], Result]) -> Result:
         """Run an exchange among the living members, of a group that `goes_on`. Blocks."""

@@ -7,15 +7,16 @@ others are one direct exchange. Results are equal on all ranks, bit for bit.
 from __future__ import annotations
 
 import functools
+import time
 from collections.abc import Callable, Mapping, Sequence
 
 import torch
 
-from thinwire import collectives
+from thinwire import collectives, errors
+from thinwire._backend.errors import DeadlineError, InputError
 from thinwire._backend.estimates import gathered, refuse, summands
 from thinwire._backend.members import Members
 from thinwire.collectives._moves import take
-from thinwire.errors import InputError
 from thinwire.wire.packet import DTYPES, Packet
 
 REDUCTIONS: dict[str, Callable[[torch.Tensor, torch.Tensor], torch.Tensor]] = {
@@ -63,7 +64,7 @@ def exchange(comm: Members, tag: str, sent: Tensors, expected: Tensors) -> list[
 def collect(comm: Members, tag: str, sent: Tensors, expected: Tensors) -> list[torch.Tensor | None]:
     """As `exchange`, with None for a lost sender in a group that `goes_on`."""
     unique = {id(x): x for x in sent.values()}
-    packets = {key: _packet(x) for key, x in unique.items()}
+    packets = {key: as_packet(x) for key, x in unique.items()}
     # Each rank begins with another receiver, so that they don't all share one link at first.
     for rank in sorted(sent, key=lambda rank: (rank - comm.rank) % comm.size):
         if rank != comm.rank:
@@ -79,7 +80,7 @@ def collect_from_all(
     if not comm.goes_on:
         return collect(comm, tag, dict.fromkeys(expected, own), expected)
     if max(like.nbytes for like in expected.values()) <= _RELAYED:
-        packet = _packet(own)
+        packet = as_packet(own)
         comm.post_to_all(packet, tag)
         return [_receive(comm, tag, rank, like, packet) for rank, like in expected.items()]
 
@@ -92,13 +93,8 @@ def collect_from_all(
     return comm.among_survivors(collect_among)
 
 
-def take_arrived(comm: Members, tag: str, rank: int, like: torch.Tensor) -> torch.Tensor | None:
-    """What `exchange` would receive from another rank; None if it hasn't come. Doesn't block."""
-    packet = comm.poll(rank, tag)
-    return None if packet is None else _unpacked(comm, tag, rank, like, packet)
-
-
-def _packet(flat: torch.Tensor) -> Packet:
+def as_packet(flat: torch.Tensor) -> Packet:
+    """A copy of a tensor of any dtype."""
     return Packet.of(_sendable(flat), kind="dense")
 
 
@@ -106,12 +102,8 @@ def _receive(
     comm: Members, tag: str, rank: int, like: torch.Tensor, own: Packet | None
 ) -> torch.Tensor | None:
     packet = own if rank == comm.rank else comm.packet_of(rank, tag)
-    return None if packet is None else _unpacked(comm, tag, rank, like, packet)
-
-
-def _unpacked(
-    comm: Members, tag: str, rank: int, like: torch.Tensor, packet: Packet
-) -> torch.Tensor:
+    if packet is None:
+        return None
     [flat] = packet.buffers
     if flat.nbytes != like.nbytes or flat.dtype != _sent_dtype(like.dtype):
         raise InputError(
@@ -145,7 +137,7 @@ def broadcast(comm: Members, flat: torch.Tensor, root: int) -> torch.Tensor:
     elif flat.nbytes > _RELAYED:
         comm.among_survivors(broadcast_among)
     elif comm.rank == root:
-        comm.post_to_all(_packet(flat), "broadcast")
+        comm.post_to_all(as_packet(flat), "broadcast")
     else:
         return exchange(comm, "broadcast", {}, {root: flat})[0]
     return flat
@@ -159,6 +151,8 @@ def all_gather(comm: Members, flat: torch.Tensor, expected: Tensors) -> list[tor
 
 def all_reduce(comm: Members, flat: torch.Tensor, op: str) -> torch.Tensor:
     """The reduction over all ranks; `flat` may be overwritten. Blocks."""
+    if flat.is_sparse:
+        return _sum_sparse(comm, flat)
     if op in ("SUM", "AVG") and flat.dtype != torch.bool and flat.nbytes > _DIRECT:
         return _divided(collectives.all_reduce(comm.all_of_them("all_reduce"), flat), op, comm.size)
     parts = collect_from_all(comm, "all_reduce", flat, dict.fromkeys(range(comm.size), flat))
@@ -180,7 +174,39 @@ def _divided(total: torch.Tensor, op: str, size: int) -> torch.Tensor:
     return total.div(size, rounding_mode=None if total.is_floating_point() else "trunc")
 
 
-def sum_sparse(comm: Members, x: torch.Tensor) -> torch.Tensor:
+def roll_call(comm: Members, timeout: float, wait_all_ranks: bool) -> None:
+    """Fail on all ranks unless each reports to rank 0 within `timeout` seconds. Blocks.
+
+    The errors begin with gloo's words, in which scripts look for the late ranks.
+    """
+    tag = "monitored_barrier"
+    if comm.rank:
+        comm.post(0, Packet((), kind="control"), tag)
+        [late] = exchange(comm, tag, {}, {0: torch.empty(comm.size, dtype=torch.bool)})
+        if late.any():
+            raise DeadlineError(
+                f"Rank {comm.rank} successfully reached monitoredBarrier, but received errors "
+                "while waiting for send/recv from rank 0, which has given up rank "
+                + ", ".join(map(str, late.nonzero().flatten().tolist()))
+            )
+        return
+    until = time.monotonic() + timeout
+    late = torch.zeros(comm.size, dtype=torch.bool)
+    for rank in range(1, comm.size):
+        try:
+            comm.packet_of(rank, tag, max(until - time.monotonic(), 0.0))
+        except (errors.DeadlineError, errors.PeerFinishedError):
+            late[rank] = True
+    exchange(comm, tag, dict.fromkeys(range(1, comm.size), late), {})
+    ranks = list(map(str, late.nonzero().flatten().tolist()))
+    if ranks and not timeout:
+        raise DeadlineError("Rank 0 timed out in monitoredBarrier after 0 ms")
+    if ranks:
+        who = f"Ranks {', '.join(ranks)}" if wait_all_ranks else f"Rank {ranks[0]}"
+        raise DeadlineError(f"{who} failed to pass monitoredBarrier in {1000 * timeout:g} ms")
+
+
+def _sum_sparse(comm: Members, x: torch.Tensor) -> torch.Tensor:
     """The sum of all ranks' sparse COO tensors, as of an embedding's gradient. Blocks."""
     comm = comm.all_of_them("all_reduce")
     x = x.coalesce()

@@ -1,14 +1,11 @@
-"""One operation of a process group, from its call to its results.
-
-An operation runs as a task of the communication thread, so any thread may call it and wait for it,
-also inside a backward pass. That thread never touches an accelerator's memory and never runs a
-future's callbacks, which may themselves wait for a collective.
-"""
+"""What torch's collectives return: a call's outcome, and the script's ways to wait for it."""
 
 from __future__ import annotations
 
-import threading
-import time
+import functools
+import math
+import sys
+import weakref
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any
@@ -16,224 +13,109 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from thinwire._backend.connections import Connections
-from thinwire._backend.estimates import current_repeats
-from thinwire._backend.members import Members
-from thinwire.errors import DeadlineError, ThinwireError
-from thinwire.wire.base import Comm, Posted, Task
-from thinwire.wire.staging import HostCopy, on_accelerator
-
-Program = Callable[[Members, list[torch.Tensor]], Sequence[torch.Tensor]]
-"""Gets the group and the flat inputs in main memory, and returns a value for each output."""
-
-_THREAD_SAFE = ("cuda", "xpu")
-"""Accelerators to which a second thread may copy while the first computes. MPS is none."""
-
-_SLICE = 0.25
-"""Seconds. Windows delivers Ctrl-C only between two waits."""
+from thinwire._backend.call import Call
+from thinwire._backend.errors import UnsupportedError, for_script
+from thinwire._base.fibers import inside_backward
+from thinwire._base.patching import patch
 
 
 class Work(dist.Work):
-    """What torch's collectives return.
+    """The script's handle of a call. Only the handle keeps the outputs once the call has ended.
 
     Args:
-        connections: of this process.
-        ranks: of the group's members, in the default group.
-        timeout: seconds for which one packet is awaited.
-        key: equal on the ranks that take part, and different for each operation.
-        program: the operation.
-        inputs: tensors on any device. Those of an accelerator are read now, the others later.
-        outputs: tensors on any device that get the results.
-
-    Attributes:
-        returns: the value of its future; the outputs, unless these are parts of another tensor.
+        call: has been started.
+        outputs: the value of its future.
+        source: gives the sender's rank in the group, after a receive.
     """
 
     def __init__(
         self,
-        connections: Connections,
-        ranks: Sequence[int],
-        timeout: float,
-        key: str,
-        program: Program,
-        inputs: Sequence[torch.Tensor],
+        call: Call,
         outputs: Sequence[torch.Tensor],
+        source: Callable[[], int] | None = None,
     ):
         super().__init__()
-        self._connections, self._ranks, self._timeout = connections, ranks, timeout
-        self._key, self._program = key, program
-        self._repeats = current_repeats()
-        # `data`, because a collective is no change that autograd should know of.
-        self._inputs = [_on_host(x.data) for x in inputs]
-        self._outputs = self.returns = list(outputs)
-        self._device = next((x.device for x in outputs if on_accelerator(x)), None)
-        self._stream: torch.Stream | None = None
-        if self._device is not None and self._device.type in _THREAD_SAFE:
-            self._stream = torch.accelerator.current_stream(self._device)
-        self._results: Sequence[torch.Tensor] | None = None
-        self._error: BaseException | None = None
-        self._previous: Work | None = None
-        self._task: Task | None = None
-        self._unsent: dict[int, Posted] = {}
-        self._ended_at: float | None = None
-        self._done = threading.Event()
-        self._lock = threading.RLock()
+        self.outputs = list(outputs)
+        self._call = call
+        self._source = source
         self._future: torch.futures.Future[list[torch.Tensor]] | None = None
 
-    def start(self, previous: Work | None = None) -> None:
-        """Begin, once the previous operation of the group has ended. Later calls do nothing."""
-        with self._lock:
-            if self._task is None:
-                self._previous = previous
-                self._task = self._connections.comm.start(self._run, self._key)
-
-    # On the communication thread.
-
-    def _run(self, comm: Comm) -> None:
-        members = Members(comm, self._ranks, self._timeout, self._repeats)
-        try:
-            previous = self._previous
-            if previous is not None and previous._task is not None:
-                previous._task.wait(float("inf"))
-            results = self._program(members, [_flat(get(comm)) for get in self._inputs])
-            if self._device is None:
-                _write(self._outputs, results)
-            else:
-                self._results = results
-            self._unsent = members.last_posts
-        except Exception as error:
-            self._error = error
-        except BaseException:
-            self._error = ThinwireError("the process group was destroyed during an operation")
-            raise
-        finally:
-            self._inputs, self._ended_at = [], time.monotonic()
-            self._previous = self._previous and self._previous._undelivered()
-            self._when_sent(list(self._unsent.values()))
-
-    def _when_sent(self, posts: list[Posted]) -> None:
-        """Be done when the system has all packets, so that the process may end at once."""
-        if posts:
-            posts.pop().then(lambda: self._when_sent(posts))
-        else:
-            self._done.set()
-
-    def _undelivered(self) -> Work | None:
-        """The last operation, up to this one, whose results are not on their device yet."""
-        return self if self._results is not None else self._previous
-
-    # On the caller's thread.
-
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Block until the outputs have their values, and those of the group's earlier operations.
-
-        Raises:
-            PeerDiedError, PeerFinishedError, DeadlineError: naming the rank that is missing.
-        """
-        self.start()
-        limit = timeout.total_seconds() if timeout else float("inf")
-        until = time.monotonic() + limit
-        with self._connections.waiting():
-            while not self._done.wait(min(_SLICE, limit)):
-                self._check_time(until, limit)
-            if self._error is not None:
-                raise self._error
-        self._deliver()
+        """See `Call.wait`."""
+        self._call.wait(timeout.total_seconds() if timeout else math.inf)
         return True
-
-    def _check_time(self, until: float, limit: float) -> None:
-        now, own = time.monotonic(), f"rank {self._connections.comm.rank}"
-        if now >= until:
-            others = ", ".join(str(r) for r in self._ranks if r != self._connections.comm.rank)
-            raise DeadlineError(f"{own} waited {limit:g} s for an operation with rank {others}")
-        if self._ended_at is not None and now > self._ended_at + self._timeout:
-            slow = [str(rank) for rank, posted in self._unsent.items() if not posted.left]
-            if slow:
-                raise DeadlineError(
-                    f"{own} waited {self._timeout:g} s for rank {', '.join(slow)} to take its data"
-                )
-
-    def _deliver(self) -> None:
-        """Copy results to the accelerator, the earliest first."""
-        chain: list[Work] = [self]
-        while (earlier := chain[-1]._previous) is not None:
-            chain.append(earlier)
-        for work in reversed(chain):
-            with work._lock:
-                if work._results is not None:
-                    _write(work._outputs, work._results)
-                work._results = work._previous = None
-
-    def is_completed(self) -> bool:
-        """Whether `wait` would not block."""
-        self.start()
-        if not self._done.is_set():
-            return False
-        self._deliver()
-        return True
-
-    def is_success(self) -> bool:
-        """Whether it has not failed."""
-        return self._error is None
-
-    def exception(self) -> BaseException | None:
-        """What it has failed of."""
-        return self._error
 
     def synchronize(self) -> None:
         """As `wait`."""
         self.wait()
 
+    block_current_stream = synchronize
+
+    def is_completed(self) -> bool:
+        """Whether `wait` would not block."""
+        return self._call.is_done()
+
+    def is_success(self) -> bool:
+        """Whether it has not failed."""
+        return self._call.error is None
+
+    def exception(self) -> BaseException | None:
+        """What it has failed of."""
+        if self._call.error is None:
+            return None
+        self._call.report()
+        return for_script(self._call.error)
+
     def result(self) -> list[torch.Tensor]:
         """The outputs. Blocks."""
         self.wait()
-        return self.returns
+        return self.outputs
+
+    def source_rank(self) -> int:
+        """The sender's rank in the group. Blocks."""
+        if self._source is None:
+            raise UnsupportedError("source_rank of anything but a receive")
+        self.wait()
+        return self._source()
+
+    _source_rank = source_rank
+
+    def get_future_result(self) -> Any:
+        """Only NCCL has it."""
+        raise UnsupportedError("get_future_result")
 
     def get_future(self) -> torch.futures.Future[list[torch.Tensor]]:
-        """A future of the outputs. On an accelerator that only one thread may use, this blocks."""
+        """A future of the outputs. Its callbacks run on a thread of its own, since they may wait
+        for a collective. Where they must run on the caller's thread, this blocks."""
         if self._future is None:
+            call = self._call
             # Through `then`, an error is one for DDP's C++ too. `set_exception` makes it a value.
             trigger: torch.futures.Future[Any] = torch.futures.Future()
             self._future = trigger.then(lambda _: self.result())
-            if self._device is not None and self._stream is None:
+            # NCCL runs callbacks at once, so the collectives that a DDP hook makes in them, as
+            # PowerSGD does, have one order on all ranks. DDP itself asks from C++, and makes none.
+            is_hook = inside_backward() and sys._getframe().f_back is not None
+            is_one_thread = call.device is not None and call.stream is None
+            if call.is_done() or is_one_thread or (call.is_like_nccl and is_hook):
                 trigger.set_result(None)
             else:
-                self._connections.in_thread(lambda: self._complete(trigger))
+                call.connections.in_thread(lambda: self._complete(trigger), call.is_like_nccl)
         return self._future
 
     def _complete(self, trigger: torch.futures.Future[Any]) -> None:
-        if self._stream is not None:
-            torch.accelerator.set_stream(self._stream)
+        if self._call.stream is not None:
+            torch.accelerator.set_stream(self._call.stream)
         trigger.set_result(None)
 
 
-def _on_host(x: torch.Tensor) -> Callable[[Comm], torch.Tensor]:
-    """Begin to copy a tensor to main memory. Returns what waits for the copy."""
-    if x.is_sparse:
-        sparse = x.cpu()
-        return lambda _: sparse
-    copy = HostCopy(x)
-    return lambda comm: copy.wait(comm)[0]
+@functools.cache
+def keep_works_of_reducers() -> None:
+    """Under `Join`, DDP gives a work to its reducer, which keeps only the object's C++ part. A wait
+    for that part alone would never end, so the whole is kept here."""
+    works: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
 
+    def keep(plain: Callable[..., None], reducer: Any, work: Any, *args: Any) -> None:
+        works[reducer] = work
+        plain(reducer, work, *args)
 
-def _flat(x: torch.Tensor) -> torch.Tensor:
-    """Its elements in one run of memory that this thread may write; its own where that is so."""
-    if x.is_sparse:
-        return x
-    flat = x.resolve_conj().reshape(-1)
-    if flat.is_inference() or flat.stride() != (1,):
-        return flat.clone(memory_format=torch.contiguous_format)
-    return flat
-
-
-def _write(outputs: Sequence[torch.Tensor], results: Sequence[torch.Tensor]) -> None:
-    for output, result in zip(outputs, results, strict=True):
-        with torch.inference_mode(output.is_inference()), torch.no_grad():
-            if output.is_sparse:
-                output.copy_(result.to(output.device))
-            elif not (output.is_contiguous() and output.is_cpu and _same_memory(output, result)):
-                output.data.copy_(result.view(output.shape))
-
-
-def _same_memory(a: torch.Tensor, b: torch.Tensor) -> bool:
-    return a.data_ptr() == b.data_ptr()
+    patch("torch.distributed.Reducer._set_forward_pass_work_handle", keep)

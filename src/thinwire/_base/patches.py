@@ -57,6 +57,7 @@ _DDP = "torch.nn.parallel.DistributedDataParallel"
 _CLIP = "torch.nn.utils.clip_grad"
 _LIGHTNING = "lightning.pytorch"
 _NETWORK = "to prepare the network of a process group that spans hosts"
+_QUEUED = "to wait for the collectives of thinwire's backend too, once it stands in for NCCL"
 _CHILDREN = "to notice child processes, until the method has begun"
 _BATCH = "to say which batch several visible GPUs would give"
 _ANSWERS = "to pass the user's answers on to local joiners, and to keep them out of the log"
@@ -113,6 +114,14 @@ register(
     Row("torch.distributed.rendezvous", "_create_c10d_store", _NETWORK, "warn"),
     Row(_C10D, "_new_process_group_helper", _NETWORK, "warn"),
     Row(_C10D, "_new_process_group_helper", "to keep the name that get_backend() returns", "warn"),
+    Row("torch._C", "_cuda_synchronize _accelerator_synchronizeDevice", _QUEUED, "skip"),
+    Row("torch.xpu", "synchronize", _QUEUED, "skip"),
+    Row(
+        "torch.distributed.Reducer",
+        "_set_forward_pass_work_handle",
+        "to let DDP's `join` count the ranks on thinwire's backend",
+        "warn",
+    ),
 )
 register(
     "While a method trains",

@@ -59,6 +59,7 @@ class Endpoint:
         departures: endpoints whose departure no wait for anyone has reported yet (elastic).
         needs: see `Comm.depend_on`.
         tasks: keys of running tasks.
+        cancelled: keys of those whose waits are to end.
     """
 
     def __init__(self, rank: int):
@@ -68,6 +69,7 @@ class Endpoint:
         self.waiters: dict[bytes, Waiter] = {}
         self.departures: deque[int] = deque()
         self.tasks: dict[str, None] = {}
+        self.cancelled: set[str] = set()
         self.needs: Sequence[int] = ()
         self.step = 0
 

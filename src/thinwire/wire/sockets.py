@@ -26,7 +26,7 @@ from thinwire._base.allocator import keep_freed_memory
 from thinwire._base.fibers import inside_backward, refuse_in_backward
 from thinwire._base.observing import one_line
 from thinwire._base.phases import Stopwatch
-from thinwire.errors import DeadlineError, InputError
+from thinwire.errors import DeadlineError, InputError, ThinwireError
 from thinwire.wire._channel import Channel, encode_packet, head_of, outlasting_silence
 from thinwire.wire._deadlock import ScriptWatch
 from thinwire.wire._loop import Waiter
@@ -178,6 +178,7 @@ class SocketComm(Comm):
         self._key = key
         self._debt = 0.0
         self._needs: Sequence[int] = ()
+        self._looking: Waiter | None = None
         if key is None:  # tasks go on beside the program whose time is counted
             self.phases = self.meter.phases = Stopwatch()
 
@@ -352,12 +353,26 @@ class SocketComm(Comm):
         """See `Comm`."""
         self._endpoint.needs = ranks
 
-    def poll(self, src: int, tag: Tag) -> Packet | None:
-        """The next packet from `src` with this tag, or None if none has come. Never blocks."""
-        key = self._run.encode((self._key, tag))
+    def poll(self, src: int, tag: Tag, task: str | None = None) -> Packet | None:
+        """The next packet from `src` with this tag, or None if none has come. Never blocks.
+
+        With `task`, it is the packet for the task of that key.
+        """
+        key = self._run.encode((task or self._key, tag))
         with self._loop.lock:
             arrival = self._endpoint.take(src, key)
         return None if arrival is None else arrival[1]
+
+    def cancel(self, task: str) -> None:
+        """End the waits of the task of this key with an error, now and from now on."""
+        with self._loop.lock:
+            self._endpoint.cancelled.add(task)
+            for waiter in self._endpoint.waiters.values():
+                waiter.wake()
+
+    def _check_cancelled(self) -> None:
+        if self._key in self._endpoint.cancelled:
+            raise ThinwireError(f"rank {self.rank} has closed its connections during {self._key}")
 
     def _check_source(self, src: int) -> None:
         if src != ANY and (not 0 <= src < self._transport.num_endpoints or src == self.rank):
@@ -392,10 +407,11 @@ class SocketComm(Comm):
     ) -> Arrival:
         limit = self._run.deadline if deadline is None else deadline
         waiter.listens = limit == math.inf and waiter.src == ANY  # it isn't kept from anything
-        warn_at = began + self._run.warn_after if self.warns and not waiter.listens else math.inf
+        warn_at = math.inf if waiter.listens else began + self._run.warn_after
         end_at = began + limit
         run, program = self._run, waiter.fiber is None
         while True:
+            self._check_cancelled()
             until = min(end_at, warn_at)
             if program and run.stop.since is None:
                 run.loop.drive(waiter, until)  # the usual case, without ceremony
@@ -417,7 +433,8 @@ class SocketComm(Comm):
                 self._check_hope(waiter.src, tag, now - began, deadline)
                 end_at = now + self._transport.heartbeat.every
             if now >= warn_at:
-                self._warn(waiter.src, tag, now - began)
+                if self.warns:
+                    self._warn(waiter.src, tag, now - began)
                 warn_at = now + (now - began)
 
     def _check_hope(self, src: int, tag: Tag, elapsed: float, deadline: float | None) -> None:
@@ -454,13 +471,20 @@ class SocketComm(Comm):
         if not inside_backward():
             self._pay()
 
-    def until(self, done: Callable[[], bool]) -> None:
-        """See `Comm`."""
+    def until(self, done: Callable[[], bool], pause: float = LOOK) -> None:
+        """See `Comm`. It looks again after each pause of so many seconds, and after `look_now`."""
         with self._loop.lock:
-            waiter = self._loop.enlist(time.monotonic())
+            waiter = self._looking = self._loop.enlist(time.monotonic())
         while not done():
+            self._check_cancelled()
+            self._run.block(waiter, time.monotonic() + pause)
             waiter.ready = False
-            self._run.block(waiter, time.monotonic() + LOOK)
+
+    def look_now(self) -> None:
+        """End the pause of this program's `until`. Any thread may call."""
+        with self._loop.lock:
+            if self._looking is not None and not self._run.closed:
+                self._looking.wake()
 
     def _pay(self) -> None:
         debt, self._debt = self._debt, 0.0

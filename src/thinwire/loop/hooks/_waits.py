@@ -103,9 +103,10 @@ class Waits:
         if not spans_all_ranks(arguments, self._loop.comm.size):
             return plain(*args, **kwargs)
         if name == "destroy_process_group":
-            if all(group in (None, dist.group.WORLD) for group in arguments):
-                error = sys.exception()  # scripts call it in `finally`
-                self._close(None if isinstance(error, SystemExit) and not error.code else error)
+            error = sys.exception()  # whether any but SystemExit is handled, the script's end tells
+            is_world = all(group in (None, dist.group.WORLD) for group in arguments)
+            if is_world and (error is None or isinstance(error, SystemExit)):
+                self._close(error if error and error.code else None)
             return plain(*args, **kwargs)
         self.entered += 1
         self.inside_optimizer |= self._loop.state is State.IN_METHOD

@@ -155,6 +155,7 @@ class Rescue:
         of_wire = PeerDiedError | WorkerFailedError | DeadlineError | RendezvousError
         frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
         of_torch = isinstance(error, RuntimeError) and (_waits(frames) or "gloo" in str(error))
+        of_torch = of_torch and not isinstance(error, ThinwireError)  # the backend's are both
         return bool(self._reason) or isinstance(error, of_wire) or of_torch
 
     def _on_backward(self, _: torch.Tensor) -> None:
