@@ -3,11 +3,12 @@
     sudo python benchmarks/links/backend.py [--repeats 5] [--steps 30] [--rate 100mbit]
 
 Two hosts of `netns.py` train a small network. In each repeat, both backends are set up anew in the
-same processes, and they take turns at being first. Three things are timed on host 0:
+same processes, and they take turns at being first. These are timed on host 0:
 
 * a step between two rounds of `localsgd` under `ddp_hook`, in which nothing is sent (the median);
 * a step of plain DDP, which is almost all its own all-reduce of the gradients (the median);
-* an all-reduce of one number, as frameworks make for a logged loss (the median).
+* an all-reduce of one number, as frameworks make for a logged loss (the median);
+* the processor time of such an all-reduce, and of one of 1 MB (the mean, of all threads).
 
 `make bench` runs this script.
 """
@@ -33,7 +34,13 @@ from common.netns import Lab
 BACKENDS = {"gloo": "torch", "thinwire": "thinwire"}
 """By name, the value of THINWIRE_BACKEND that gives it."""
 
-ROWS = ("a step between rounds", "a step with DDP's all-reduce", "an all-reduce of one number")
+ROWS = (
+    "a step between rounds",
+    "a step with DDP's all-reduce",
+    "an all-reduce of one number",
+    "processor time of an all-reduce of 4 bytes",
+    "processor time of an all-reduce of 1 MB",
+)
 WIDTH, LAYERS = 512, 6
 
 
@@ -45,6 +52,15 @@ def timed(action: Callable[[], object], times: int) -> float:
         action()
         seconds.append(time.perf_counter() - began)
     return median(seconds[2:])
+
+
+def processor_time(action: Callable[[], object], times: int) -> float:
+    """The mean of the seconds that this process computes for it, after one uncounted call."""
+    action()
+    began = time.process_time()
+    for _ in range(times):
+        action()
+    return (time.process_time() - began) / times
 
 
 def measure(steps: int) -> list[float]:
@@ -70,7 +86,15 @@ def measure(steps: int) -> list[float]:
     with tw.ddp_hook(model, method="localsgd", every=steps + 3):
         between_rounds = timed(step, steps)
     all_reduce = timed(training(batch=1)[1], max(1, steps // 10))
-    return [between_rounds, all_reduce, timed(lambda: dist.all_reduce(torch.ones(1)), 10 * steps)]
+    small = torch.zeros(1)
+    large = torch.zeros(250_000)
+    return [
+        between_rounds,
+        all_reduce,
+        timed(lambda: dist.all_reduce(small), 10 * steps),
+        processor_time(lambda: dist.all_reduce(small), 10 * steps),
+        processor_time(lambda: dist.all_reduce(large), steps),
+    ]
 
 
 def host(repeats: int, steps: int) -> None:
