@@ -18,6 +18,7 @@ from thinwire._base.flat import Flat, digest
 from thinwire.errors import InputError
 from thinwire.loop.auto._bare import BareName, facts_of, is_bare
 from thinwire.loop.auto._chooser import Chooser
+from thinwire.loop.auto._merges import MergeCheck
 from thinwire.loop.core._catching_up import allow_skipping
 from thinwire.loop.core._control import connect_ranks
 from thinwire.loop.core._loop import Loop
@@ -34,7 +35,7 @@ from thinwire.loop.core._refuse import (
 from thinwire.loop.core._running import Ended, at_exit, ended, running, running_loop
 from thinwire.loop.core._steps import rules_for
 from thinwire.loop.gradients import watch_gradients
-from thinwire.loop.hooks._base import close_hooks, open_hooks
+from thinwire.loop.hooks._base import close_hooks, count_trainings, open_hooks
 from thinwire.loop.launch import counts_passes, current_launch
 from thinwire.loop.record._journal import Asked, Training, asked
 from thinwire.loop.record._start import start_journal
@@ -218,8 +219,9 @@ def begin_loops(
     if loops[0].comm.size > 1:
         loops[0].after_step.append(UnexchangedCheck(model, _exchanged, lambda: loops[0].inside_ddp))
     method = loops[0].method
+    merge_checks = [MergeCheck(loop) for loop in loops if loop.comm.size > 1]
     if isinstance(method, Auto) or (isinstance(method, Continuous) and loops[0].comm.size > 1):
-        chooser = Chooser(loops, method, given["clipping"], given["non_finite"])
+        chooser = Chooser(loops, method, merge_checks, given["clipping"], given["non_finite"])
         for loop in loops:
             loop.chooser = chooser
     if bare:
@@ -317,11 +319,9 @@ def _start_journal(
         params=lambda: [loop.flat.params_P],
         agree=loop.method.traits.agree,
         length=lambda: loop.length.told or told or loop.length.scheduled(),
-        endpoints=lambda: [loop.comm, *(other.comm for other in running if other is not loop)],
-        more_bytes=lambda: sum(x.flat.params_P.nbytes for x in running if x is not loop),
         servers=loop.servers,
     )
-    if (journal := start_journal(training, wanted, part=len(running) or None)) is not None:
+    if (journal := start_journal(training, wanted, part=count_trainings() or None)) is not None:
         loop.keep(journal)
 
 
