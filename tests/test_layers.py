@@ -62,6 +62,7 @@ RESERVED = {
         "loop/core/_catching_up.py",
         "loop/hooks/_group.py",
         "loop/hooks/_waits.py",
+        "loop/observer/_calls.py",
         "run/_simulated/_guards.py",
         "run/_simulated/_ddp.py",
         "run/_unedited/_imposed.py",

@@ -344,7 +344,8 @@ def _do_first_uses() -> None:
         for name in names:
             getattr(importlib.import_module(f"thinwire.{package}"), name)
     load_compiler()
-    collectives = [("torch.distributed", COLLECTIVES + x) for x in ("", " destroy_process_group")]
+    groups = COLLECTIVES, "destroy_process_group", "_broadcast_coalesced", "send batch_isend_irecv"
+    collectives = [("torch.distributed", names) for names in groups]
     for module, names in (*WRITERS.items(), *collectives):
         patch_everywhere(module, names.split(), print)()
     for template in _environment().list_templates():

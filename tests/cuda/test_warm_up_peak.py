@@ -13,8 +13,8 @@ from torch.utils.data import DataLoader, DistributedSampler
 from unequal_ranks import unequal
 
 import thinwire as tw
-from thinwire.loop.core._losses import watch_losses
 from thinwire.loop.core._running import running
+from thinwire.loop.interface import Listener, observer
 from thinwire.testing.processes import run_processes
 
 pytestmark = pytest.mark.device(standin="4090:1:400,4090:1:400")
@@ -92,7 +92,7 @@ def place_of_common_model(activations):
     model = DistributedDataParallel(nn.Linear(1024, 1024).cuda())
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     with contextlib.ExitStack() as stack:
-        stack.callback(watch_losses(lambda _: None))  # as under `thinwire run`
+        stack.callback(observer.loss.listen(Listener.RESCUE, lambda _: None))  # as under `run`
         stack.enter_context(tw.ddp_hook(model, method="continuous", pace="equal"))
         Benchmarked.apply(model(torch.ones(1, 1024).cuda()), activations).sum().backward()
         optimizer.step()

@@ -10,15 +10,12 @@ import torch.distributed as dist
 from framework_hosts import gathered, said
 from torch.nn.parallel import DistributedDataParallel
 
-from thinwire._base.patching import patch
 from thinwire.loop.auto import _links
 from thinwire.loop.core import _timing
 from thinwire.loop.core._timing import StepTimer
 from thinwire.loop.data._timing import LoadingClock
 from thinwire.loop.interface import UnequalBatches
 from thinwire.loop.launch import current_launch, set_launch
-
-DDP = "torch.nn.parallel.DistributedDataParallel"
 
 
 class RestartError(Exception):
@@ -49,16 +46,6 @@ def unequal(parts=None, seconds=(0.01, 0.03, 0.02), *, invited=True, exchange=0.
     def compute(samples):
         run.now += run.fixed[rank] + samples * run.seconds[rank]
 
-    def call(plain, ddp, *args, **kwargs):
-        batches.before_forward(ddp, args, kwargs)
-        output = plain(ddp, *args, **kwargs)
-        batches.after_forward(ddp, output)
-        return output
-
-    def wrap(plain, ddp, *args, **kwargs):
-        plain(ddp, *args, **kwargs)
-        batches.on_wrap(ddp)
-
     run.compute = compute
     before = current_launch()
     restart = run.launcher if invited else None
@@ -67,8 +54,6 @@ def unequal(parts=None, seconds=(0.01, 0.03, 0.02), *, invited=True, exchange=0.
     try:
         with (
             batches.undo,
-            patch(f"{DDP}.__call__", call),
-            patch(f"{DDP}.__init__", wrap),
             pytest.MonkeyPatch.context() as monkeypatch,
             said() as lines,
         ):

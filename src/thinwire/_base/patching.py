@@ -132,26 +132,6 @@ def unpatched(owner: Any) -> Iterator[None]:
         yield
 
 
-class SharedPatch:
-    """Applies `patch` to targets, each with its `around`, for as long as there are `users`."""
-
-    def __init__(self, arounds: dict[str, Callable[..., Any]]):
-        self.users: list[Any] = []
-        self._arounds, self._patches = arounds, []
-
-    def add(self, user: Any) -> Callable[[], None]:
-        """Add a user, and return how to remove it."""
-        self._patches = self._patches or [patch(*pair) for pair in self._arounds.items()]
-        self.users.append(user)
-
-        def remove() -> None:
-            self.users.remove(user)
-            while self._patches and not self.users:
-                self._patches.pop()()
-
-        return remove
-
-
 def _locate(target: str, owner: Any, needs: str = "") -> tuple[Any, str]:
     """The target's owner and attribute. The owner is None where a name may be missing, and is."""
     row, (home, _, name) = row_of(target), target.rpartition(".")
@@ -202,7 +182,7 @@ _identity = object.__hash__
 
 
 def patch_everywhere(
-    module: str, names: Iterable[str], around: Callable[..., Any]
+    module: str, names: Iterable[str], around: Callable[..., Any], all_threads: bool = False
 ) -> Callable[[], None]:
     """Patch a module's public functions, also in every module that has imported them by name.
 
@@ -212,6 +192,7 @@ def patch_everywhere(
         module: the dotted name of the functions' module.
         names: the functions, each of which the registry lists.
         around: called as `around(name, plain, *args, **kwargs)`.
+        all_threads: whether to route the calls of other threads and of forked children after all.
 
     Returns:
         How to undo it.
@@ -219,8 +200,9 @@ def patch_everywhere(
     home, thread = pkgutil.resolve_name(module), this_thread()
 
     def here(name: str, plain: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        call = functools.partial(around, name, plain) if this_thread() == thread else plain
-        return call(*args, **kwargs)
+        if all_threads or this_thread() == thread:
+            return around(name, plain, *args, **kwargs)
+        return plain(*args, **kwargs)
 
     present = [name for name in names if _locate(f"{module}.{name}", home)[0]]
     wrappers = [_wrapper_of(name, getattr(home, name)) for name in present]

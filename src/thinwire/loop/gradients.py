@@ -19,12 +19,12 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
-from thinwire._base.patching import SharedPatch
-from thinwire._base.torch_internals import CLIP, UNSCALE, require
+from thinwire._base.torch_internals import UNSCALE, require
 from thinwire.loop.core._loop import Loop
-from thinwire.loop.core._losses import scalers
 from thinwire.loop.core._running import ended, running, running_loops
 from thinwire.loop.core._states import State
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._observer import observer
 from thinwire.loop.record._stats import Stats, together
 
 
@@ -93,20 +93,21 @@ def stats(optimizer: torch.optim.Optimizer | None = None) -> Stats:
     return together([loop.stats() for loop in running_loops("stats()", optimizer)])
 
 
-# The patches of torch.
+# What a script does between the backward pass and the step.
 
 
 def watch_gradients(loop: Loop) -> None:
     """Tell a loop when its gradients are clipped or unscaled, until it closes. In a world of one,
     only its unused layers are kept unused."""
-    loop.stops += [_loops.add(loop), scalers.add(partial(_before_scaling, loop))]
-
-
-def _group(plain: Any, tensors: list[list[torch.Tensor]], *args: Any, **kwargs: Any) -> Any:
-    grads = tensors[0]
-    for loop in list(_loops.users):
-        grads = _grads_to_clip(loop, grads)
-    return plain([grads or tensors[0], *tensors[1:]], *args, **kwargs)
+    listener = Listener.GRADIENTS
+    loop.stops += [
+        observer.scaling.listen(listener, partial(_before_scaling, loop)),
+        observer.clipping.listen(listener, partial(_grads_to_clip, loop)),
+        observer.unscaling.listen(listener, partial(_unscale, loop)),
+        observer.scaler_stepped.listen(listener, partial(_after_scaler_step, loop)),
+        # A script may leave out `scaler.step` after an infinite norm.
+        observer.scaler_updated.listen(listener, partial(_count_skipped_step, loop)),
+    ]
 
 
 def _grads_to_clip(loop: Loop, grads: list[torch.Tensor]) -> list[torch.Tensor]:
@@ -139,11 +140,13 @@ def _before_scaling(loop: Loop, scaler: torch.GradScaler) -> None:
             loop.body.overlap.scaled = True
 
 
-def _unscale(plain: Any, scaler: torch.GradScaler, optimizer: Optimizer, *args: Any) -> Any:
-    loop = next((each for each in _loops.users if each.optimizer is optimizer), None)
-    if loop is not None:
-        loop.body.flat.keep_unused()
-    if loop is None or loop.body.comm.size == 1:
+def _unscale(
+    loop: Loop, plain: Any, scaler: torch.GradScaler, optimizer: Optimizer, *args: Any
+) -> Any:
+    if loop.optimizer is not optimizer:
+        return plain(scaler, optimizer, *args)
+    loop.body.flat.keep_unused()
+    if loop.body.comm.size == 1:
         return plain(scaler, optimizer, *args)
     loop.choose()
     overlap = loop.body.overlap
@@ -161,17 +164,8 @@ def _unscale(plain: Any, scaler: torch.GradScaler, optimizer: Optimizer, *args: 
     return found
 
 
-def _step(plain: Any, scaler: Any, optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
-    result = plain(scaler, optimizer, *args, **kwargs)
-    for loop in list(_loops.users):
-        if loop.optimizer is optimizer:
-            _count_skipped_step(loop)
-    return result
-
-
-def _update(plain: Any, *args: Any, **kwargs: Any) -> None:
-    plain(*args, **kwargs)
-    for loop in list(_loops.users):  # a script may leave out `scaler.step` after an infinite norm
+def _after_scaler_step(loop: Loop, optimizer: Optimizer) -> None:
+    if loop.optimizer is optimizer:
         _count_skipped_step(loop)
 
 
@@ -181,9 +175,3 @@ def _count_skipped_step(loop: Loop) -> None:
         loop.optimizer.step()
     elif loop.body.overlap is not None and loop.body.overlap.overflowed:
         loop.on_step(None)
-
-
-_SCALER = "torch.GradScaler"
-_loops = SharedPatch(
-    {CLIP: _group, UNSCALE: _unscale, f"{_SCALER}.step": _step, f"{_SCALER}.update": _update}
-)

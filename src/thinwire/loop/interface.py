@@ -8,8 +8,7 @@ from thinwire.loop.batches._unequal import UnequalBatches
 from thinwire.loop.core._control import Control
 from thinwire.loop.core._generators import Generators
 from thinwire.loop.core._loop import Loop
-from thinwire.loop.core._losses import nodes_behind, watch_losses
-from thinwire.loop.core._model_hooks import add_forward_pre_hook
+from thinwire.loop.core._losses import nodes_behind
 from thinwire.loop.core._optimizer import OptimizerPatch, optimized
 from thinwire.loop.core._refuse import Unsuited
 from thinwire.loop.core._running import at_exit, running
@@ -53,6 +52,9 @@ from thinwire.loop.hooks._wrappers import (
     release_frozen,
     unwrapped,
 )
+from thinwire.loop.observer._calls import Collective, Forward, may_train
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._observer import observer
 from thinwire.loop.pacing import Pacer, schedulers_of
 from thinwire.loop.public import begin_loops, choose_method, end_loops
 from thinwire.loop.record._cost import ForwardCost, charging_backward
@@ -67,9 +69,14 @@ from thinwire.loop.record._journal import (
 from thinwire.loop.record._left_out import LeftOut
 from thinwire.loop.record._start import start_journal
 from thinwire.loop.sharding import ShardedLoader
-from thinwire.loop.shared._writes import items_in, watch_writes
+from thinwire.loop.shared._writes import items_in
 
 __all__ = [
+    "Collective",
+    "Forward",
+    "Listener",
+    "may_train",
+    "observer",
     "KEY",
     "NO_OPTIMIZER",
     "OWN_DATA",
@@ -100,7 +107,6 @@ __all__ = [
     "Unsuited",
     "VirtualSink",
     "accept_fallback",
-    "add_forward_pre_hook",
     "alive",
     "asked",
     "at_exit",
@@ -155,7 +161,5 @@ __all__ = [
     "unwrapped",
     "warn_of_unequal",
     "watch_loads",
-    "watch_losses",
-    "watch_writes",
     "write_part",
 ]

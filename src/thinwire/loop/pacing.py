@@ -142,7 +142,7 @@ class Pacer:
         for loop in self.loops:
             loop.global_step.begin_stretch(stride, loop.length.told, length)
         self.in_round, self._began = True, first.comm.now()
-        self._in_round.enter_context(self._timer.loading.start())
+        self._in_round.callback(self._timer.loading.start())
         return length, counts
 
     def plan_next_round(self, length: int) -> Sequence[int]:

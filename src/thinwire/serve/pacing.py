@@ -23,19 +23,21 @@ from typing import Any, NoReturn
 
 import numpy as np
 import torch
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader, IterableDataset
 
 from thinwire._base.patching import patch, substitute
 from thinwire._base.torch_internals import CLIP, mark_stepped
 from thinwire.errors import InputError, NonFiniteError
 from thinwire.loop.interface import (
+    Forward,
+    Listener,
     Loop,
     OptimizerPatch,
     Reader,
     ShardedLoader,
-    add_forward_pre_hook,
     batch_indices,
+    may_train,
+    observer,
     optimized,
     order_generators,
     route_steps,
@@ -97,9 +99,9 @@ class Pacing:
         self._optimizer = OptimizerPatch(loop.optimizer)
         self._optimizer.begin(self._step, self._optimizer.plain_zero_grad, True)
         undo.callback(self._optimizer.end)
-        undo.callback(patch("torch.utils.data.DataLoader.__iter__", self._iterate))
+        undo.callback(observer.loader.listen(Listener.SERVED, self._iterate))
         undo.callback(substitute("thinwire.loop.sharding.ShardedLoader.__iter__", _undivided))
-        self._unhook = add_forward_pre_hook(loop.model, self._on_forward, with_kwargs=True)
+        self._unhook = observer.before_forward(loop.model, Listener.SERVED, self._on_forward)
         undo.callback(self._unhook)
         self._clippings: set[str] = set()
         self._remarks = dict(client.setup.fingerprint.remarks)
@@ -107,7 +109,7 @@ class Pacing:
         undo.callback(self._unpatch)
         params_P = client.setup.params
         self._gradients = UsualSize("gradient", norm(params_P), len(params_P))
-        undo.enter_context(register_optimizer_step_pre_hook(self._on_any_step))
+        undo.callback(observer.before_update.listen(Listener.SERVED, self._on_any_step))
         loop.stops.append(self._close)
         loop.after_last_step = self._finish
 
@@ -147,9 +149,9 @@ class Pacing:
         self._per_step = Counter(list(self._schedulers))
         self._join(training.batch, {})
 
-    def _on_forward(self, model: Any, *inputs: Any) -> None:
-        if self._calls == _TRIALS - 1 and torch.is_grad_enabled():
-            self._first_batch = sample_digest(inputs)
+    def _on_forward(self, forward: Forward) -> None:
+        if self._calls == _TRIALS - 1 and forward.has_gradients:
+            self._first_batch = sample_digest((forward.args, forward.kwargs))
             kind = self._client.setup.params.device.type
             mixed = torch.amp.is_autocast_available(kind) and torch.is_autocast_enabled(kind)
             dtype = str(torch.get_autocast_dtype(kind)).removeprefix("torch.") if mixed else "off"
@@ -333,7 +335,7 @@ class Pacing:
 
     def _iterate(self, plain: Callable[..., Any], loader: DataLoader[Any]) -> Iterator[Any]:
         other = self._calls >= _TRIALS and loader is not self._loader
-        if other or isinstance(loader.dataset, IterableDataset) or not torch.is_grad_enabled():
+        if other or isinstance(loader.dataset, IterableDataset) or not may_train():
             return plain(loader)
         return self._pass(plain, loader)
 

@@ -18,7 +18,6 @@ from dataclasses import replace
 from functools import partial
 
 from thinwire._base.advice import method_words, worded
-from thinwire._base.patching import Patch
 from thinwire.loop.auto._drift import GradientSigns
 from thinwire.loop.auto._links import Link, spare_host_memory, time_link
 from thinwire.loop.auto._merges import MergeCheck
@@ -124,7 +123,7 @@ class Chooser:
         self._has_left = self._comm.size == 1
         self._stepped: set[Loop] = set()
         self._timer = StepTimer([loop.comm for loop in loops], others=_endpoints)
-        self._stop_loading = self._timer.loading.start() if self.pending else Patch()
+        self._stop_loading = self._timer.loading.start() if self.pending else lambda: None
         self._first.stops.append(self._stop_loading)
         self._timer.begin()
         self._link: Link | None = None

@@ -15,10 +15,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from thinwire._base.patching import patch
 from thinwire._base.torch_internals import (
-    NEXT_BATCH,
-    NEXT_INDICES,
     BatchNorm,
     loader_parts,
     tree_leaves,
@@ -27,6 +24,8 @@ from thinwire.loop.batches._orders import plain_indices, samplers_in
 from thinwire.loop.batches._passes import Pass, Row
 from thinwire.loop.batches._sizes import in_proportion
 from thinwire.loop.batches._takeover import taken_over
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._observer import observer
 
 _SKIPS = "the script skips a batch of another size, or gives it the usual one"
 
@@ -118,9 +117,9 @@ class Feed:
         self._values_a_sample: Fraction | None = None
 
     def watch(self, undo: contextlib.ExitStack) -> None:
-        """Patch torch's loaders until `undo` is closed."""
-        undo.callback(patch(NEXT_INDICES, self._draw))
-        undo.callback(patch(NEXT_BATCH, self._deliver))
+        """Follow torch's loaders until `undo` is closed."""
+        undo.callback(observer.indices.listen(Listener.UNEQUAL, self._draw))
+        undo.callback(observer.batch.listen(Listener.UNEQUAL, self._deliver))
 
     @property
     def row(self) -> Row | None:

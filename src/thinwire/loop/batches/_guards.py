@@ -15,10 +15,11 @@ from torch import nn
 from torch.utils.data import BatchSampler, DistributedSampler
 
 from thinwire._backend.estimates import repeating_for_lost
-from thinwire._base.patching import patch
 from thinwire._base.torch_internals import may_be_compiled
 from thinwire.loop.batches._feed import tensors_in
-from thinwire.loop.core._model_hooks import add_forward_pre_hook
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._model_hooks import add_forward_pre_hook
+from thinwire.loop.observer._observer import observer
 
 _KNOWS_SIZES = (
     "torch.nn.modules._functions",  # SyncBatchNorm, which weighs by each rank's count
@@ -145,11 +146,10 @@ class SamplerLength:
         owner = next((x for x in kind.__mro__ if "__len__" in vars(x)), BatchSampler)
         if owner not in self._watched and owner is not BatchSampler:
             self._watched.append(owner)
-            target = "torch.utils.data.DistributedSampler.__len__"
-            self._undo.callback(patch(target, self._length, on=owner))
+            self._undo.callback(observer.length(owner).listen(Listener.UNEQUAL, self._length))
 
     def _length(self, plain: Callable[[Any], int], sampler: Any) -> int:
-        frame = _caller(("thinwire._base.patching", __name__))
+        frame = _caller(("thinwire._base.patching", "thinwire.loop.observer.", __name__))
         # Samplers and loaders ask for it, to count their batches.
         by_sampler = frame is None or frame.f_code.co_name in ("__len__", "__iter__", "__init__")
         if not (by_sampler or _module_of(frame).startswith(_PASSING_ON)):

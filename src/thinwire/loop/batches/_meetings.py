@@ -17,7 +17,6 @@ from typing import Any
 
 import msgspec
 import torch
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from thinwire.loop.batches._report import Report, Reporter
 from thinwire.loop.batches._sizes import Timing
@@ -25,6 +24,8 @@ from thinwire.loop.core._control import Control
 from thinwire.loop.core._timing import StepTimer
 from thinwire.loop.hooks._base import AbstractHook
 from thinwire.loop.hooks._buckets import DDPHook
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._observer import observer
 
 
 class Meetings:
@@ -78,7 +79,7 @@ class Meetings:
             self._loop.before_finish.append(self._before_finish)
         elif isinstance(hook, DDPHook):
             hook.before_wait = self._finish_computing
-            hook.undo.callback(register_optimizer_step_post_hook(self._on_any_step).remove)
+            hook.undo.callback(observer.after_update.listen(Listener.UNEQUAL, self._on_any_step))
 
     def plan(self, post_at: int, timed: int, delay: int = 1) -> None:
         """Set the next meeting.

@@ -17,11 +17,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-import torch
-
 from thinwire._base.torch_internals import loader_parts
 from thinwire.loop.batches._orders import Order, OrderError
 from thinwire.loop.batches._sizes import Sizes
+from thinwire.loop.observer._calls import may_train
 
 
 class Row(NamedTuple):
@@ -82,7 +81,7 @@ class Pass:
         self.is_exhausted = False
         self.evaluates = False
         self.guessed = False
-        if not torch.is_grad_enabled():
+        if not may_train():
             self.obstacle = "the pass began without gradients"
         if not self.obstacle:
             try:

@@ -16,8 +16,8 @@ import contextlib
 import os
 import weakref
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import Any, cast
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
@@ -26,8 +26,6 @@ from thinwire._backend import estimates
 from thinwire._base.fibers import inside_backward
 from thinwire._base.observing import tell
 from thinwire._base.parts import Parts
-from thinwire._base.patches import COLLECTIVES
-from thinwire._base.patching import patch, patch_everywhere
 from thinwire._base.torch_internals import inside_join, tree_leaves, tree_map_only
 from thinwire.loop.batches._balancer import Balancer, Mode
 from thinwire.loop.batches._feed import Feed, tensors_in
@@ -41,13 +39,16 @@ from thinwire.loop.batches._guards import (
 from thinwire.loop.batches._orders import refuse_collective, samplers_in
 from thinwire.loop.batches._passes import Row
 from thinwire.loop.batches._trial import EQUAL_FLAG, Trial
-from thinwire.loop.core._losses import nodes_behind, watch_losses
+from thinwire.loop.core._losses import nodes_behind
 from thinwire.loop.data._checks import OWN_DATA
 from thinwire.loop.data._schedule import Schedule, schedule_watchers
 from thinwire.loop.hooks._base import AbstractHook, hook_of, open_hooks
 from thinwire.loop.hooks._buckets import has_other_hook
 from thinwire.loop.hooks._fallback import spans_run
 from thinwire.loop.launch import current_launch
+from thinwire.loop.observer._calls import Collective, Forward
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._observer import observer
 from thinwire.loop.public import rank, size
 from thinwire.wire._lost import losses_are_allowed
 from thinwire.wire._survivors import lost_ranks
@@ -62,8 +63,7 @@ _KEPT_NUMBERS = 16
 
 
 class UnequalBatches:
-    """Watches a process from before the script's first line. Its owner tells it of each DDP model,
-    and of each call of one.
+    """Watches a process from before the script's first line.
 
     Args:
         parts: as `--parts` gives them; None without the flag.
@@ -102,14 +102,20 @@ class UnequalBatches:
         estimates.on_total.append(self._on_total)
         self.undo.callback(estimates.on_total.remove, self._on_total)
         self._sampler_length = SamplerLength(self._on_length, self.undo)
-        self.undo.callback(patch("torch.autograd.backward", self._on_backward))
-        self.undo.callback(watch_losses(self._on_loss))
-        # Before any method's, and so innermost: the ranks have caught up when shapes are compared.
-        names = [*COLLECTIVES.split(), "send", "batch_isend_irecv"]
-        self.undo.callback(patch_everywhere("torch.distributed", names, self._on_collective))
+        events = (
+            (observer.wrapping, self._on_wrap),
+            (observer.before_wrapper, self._before_forward),
+            (observer.after_wrapper, self._after_forward),
+            (observer.backward, self._on_backward),
+            (observer.loss, self._on_loss),
+            (observer.collective, self._on_collective),
+            (observer.message, self._on_collective),
+        )
+        for event, function in cast(Any, events):
+            self.undo.callback(event.listen(Listener.UNEQUAL, function))
 
-    def on_wrap(self, ddp: DistributedDataParallel) -> None:
-        """A model has been wrapped."""
+    def _on_wrap(self, init: Any, ddp: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
+        init(ddp, *args, **kwargs)
         self._feed.models.add(ddp)
         balancer = self._balancer
         if balancer is not None and balancer.hook.model is not ddp.module:
@@ -119,20 +125,18 @@ class UnequalBatches:
     def _on_schedule(self, schedule: Schedule) -> None:
         self._feed.named = getattr(schedule.loader, "batch_sampler", None)
 
-    def before_forward(
-        self, ddp: DistributedDataParallel, args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> None:
-        """A wrapped model is called."""
-        if not self._is_on or inside_backward():
+    def _before_forward(self, forward: Forward) -> None:
+        if not self._is_on or forward.is_repeated:
             return
-        if not torch.is_grad_enabled():
+        ddp = forward.module
+        if not forward.has_gradients:
             self._has_evaluated = True
             self._feed.on_evaluation()
             return
         balancer = self._balancer_for(ddp)
         self._overwritten = deque(maxlen=_KEPT_NUMBERS)
         is_elsewhere = self._has_evaluated or self._feed.is_elsewhere
-        is_new_row = self._feed.on_forward([*args, kwargs])
+        is_new_row = self._feed.on_forward([*forward.args, forward.kwargs])
         if balancer is not None and balancer.is_active:
             reporter = balancer.reporter
             if self._suspect and not is_elsewhere:
@@ -146,11 +150,11 @@ class UnequalBatches:
         if is_new_row and (row := self._feed.row) is not None and row.is_divided:
             self._check_divided(ddp, row)
 
-    def after_forward(self, ddp: DistributedDataParallel, output: Any) -> None:
-        """That call has returned. It may have begun a new stage of the training."""
+    def _after_forward(self, forward: Forward, output: Any) -> None:
+        """The call may have begun a new stage of the training."""
         self._reshaping.close()
-        if self._is_on and torch.is_grad_enabled() and not inside_backward():
-            self._balancer_for(ddp)
+        if self._is_on and forward.trains:
+            self._balancer_for(forward.module)
             for tensor in tensors_in([output]) if self._is_divided else ():
                 node: Any = tensor.grad_fn  # torch's annotation makes `metadata` a method
                 if node is not None:
@@ -354,13 +358,12 @@ class UnequalBatches:
                         f"divides a rank's own total by it, start with {EQUAL_FLAG}"
                     )
 
-    def _on_collective(
-        self, name: str, plain: Callable[..., Any], *args: Any, **kwargs: Any
-    ) -> Any:
+    def _on_collective(self, make_call: Callable[[Collective], Any], call: Collective) -> Any:
+        name, args, kwargs = call
         refuse_collective()
         balancer = self._balancer
         if balancer is None:
-            return plain(*args, **kwargs)
+            return make_call(call)
         self._keep_value(args[0] if args else kwargs.get("tensor"))
         reporter = balancer.reporter
         if balancer.is_active and not reporter.caution and assumes_equal_sizes(name, args, kwargs):
@@ -375,7 +378,7 @@ class UnequalBatches:
                 wrong = unequal_shapes(name, args, kwargs, self.trial.smallest or 2)
                 if wrong and self.trial.has_begun:
                     self.trial.fail(wrong)
-            return plain(*args, **kwargs)
+            return make_call(call)
 
 
 def _comes_from(losses: Any, model: torch.nn.Module) -> bool:

@@ -21,21 +21,21 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import msgspec
 import torch
 import torch.distributed as dist
 
-from thinwire._base.fibers import inside_backward
 from thinwire._base.observing import tell
-from thinwire._base.patches import COLLECTIVES
-from thinwire._base.patching import patch_everywhere
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._optimizer import state_tensors
 from thinwire.loop.core._states import State
 from thinwire.loop.core._unequal_lengths import ANSWER, WireJoin
+from thinwire.loop.observer._calls import Collective
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._observer import observer
 from thinwire.methods._stream import giving_way
 from thinwire.runtime.control import packed, unpacked
 from thinwire.wire._survivors import post_to_all
@@ -106,7 +106,7 @@ when_woken: list[Callable[[], None]] = []
 """Called during that wait, when another rank calls `wake_waiting`."""
 
 _members: list[_Member] = []
-_undo_patch: list[Callable[[], None]] = []
+_stop_listening: list[Callable[[], None]] = []
 _paused: list[None] = []
 
 
@@ -119,30 +119,20 @@ def allow_skipping(loop: Loop) -> None:
     loop.before_step.insert(0, member.before_step)
     loop.after_step.append(member.after_step)
     loop.join.on_notice = _answer_waiting
-    if not _undo_patch and dist.is_available() and dist.is_initialized():
-        _undo_patch.append(patch_everywhere("torch.distributed", COLLECTIVES.split(), _around))
+    if not _stop_listening and dist.is_available() and dist.is_initialized():
+        _stop_listening.append(observer.collective.listen(Listener.CATCHING_UP, _on_collective))
 
     def stop() -> None:
         _members.remove(member)
-        if _undo_patch and not _members:
-            _undo_patch.pop()()
+        if _stop_listening and not _members:
+            _stop_listening.pop()()
 
     loop.stops.append(stop)
 
 
-def spans_all_ranks(arguments: Iterable[Any], size: int) -> bool:
-    """Whether the arguments of a function of torch.distributed name no smaller group."""
-    return not any(
-        x.size() != size
-        if isinstance(x, dist.ProcessGroup)
-        else isinstance(x, int) and x == dist.GroupMember.NON_GROUP_MEMBER
-        for x in arguments
-    )
-
-
-def can_be_woken(keywords: Mapping[str, Any]) -> bool:
-    """Whether a collective of all ranks with these keywords first waits for them in `catch_up`."""
-    return bool(_undo_patch) and not _paused and _blocks(keywords)
+def can_be_woken(call: Collective) -> bool:
+    """Whether this collective of all ranks first waits for them in `catch_up`."""
+    return bool(_stop_listening) and not _paused and call.blocks
 
 
 def wake_waiting() -> None:
@@ -153,18 +143,12 @@ def wake_waiting() -> None:
         post_to_all(first.join.task_comm(), list(first.others), packed(notice), ANSWER)
 
 
-def _blocks(keywords: Mapping[str, Any]) -> bool:
-    # On an accelerator backward has a thread of its own, so not all ranks would be seen there.
-    return not (keywords.get("async_op") or inside_backward())
-
-
-def _around(name: str, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    size = _members[0].loop.comm.size
-    if not (_blocks(kwargs) and spans_all_ranks((*args, *kwargs.values()), size)):
-        return plain(*args, **kwargs)
+def _on_collective(make_call: Callable[[Collective], Any], call: Collective) -> Any:
+    if not (call.blocks and call.spans(_members[0].loop.comm.size)):
+        return make_call(call)
     with giving_way([member.loop.worker for member in _members]):
         catch_up()
-        return plain(*args, **kwargs)
+        return make_call(call)
 
 
 @contextlib.contextmanager

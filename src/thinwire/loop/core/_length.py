@@ -11,7 +11,6 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from thinwire._base.patching import Patch
 from thinwire.loop.core._schedulers import schedule_length, schedulers_for, steps_of
 from thinwire.loop.data._timing import LoadingClock
 from thinwire.loop.hooks._wrappers import alive
@@ -48,10 +47,10 @@ class TrainingLength:
         self._is_new = False
         self._loading = LoadingClock(float)  # it only counts, so its clock stays at 0
         self._batches: list[Counter[int]] = []
-        self._watching = Patch()
+        self._watching: Callable[[], None] = lambda: None
         self._scheduled: dict[bool, int] = {}
 
-    def watch_loaders(self) -> Patch:
+    def watch_loaders(self) -> Callable[[], None]:
         """Count the batches of the first steps, which show an epoch's steps. Returns the undo."""
         self._watching = self._loading.start()
         return self._watching

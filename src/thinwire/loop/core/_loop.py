@@ -36,7 +36,7 @@ from typing import Any, Protocol
 import torch
 from torch import nn
 
-from thinwire._base.fibers import inside_backward, refuse_in_backward
+from thinwire._base.fibers import refuse_in_backward
 from thinwire._base.flat import Flat
 from thinwire._base.observing import tell
 from thinwire._base.torch_internals import keep_versions, mark_stepped
@@ -45,8 +45,6 @@ from thinwire.loop.core._body import LoopBody, ServedBody
 from thinwire.loop.core._control import Control, LoopComm, disconnect
 from thinwire.loop.core._global_step import GlobalStep
 from thinwire.loop.core._length import TrainingLength
-from thinwire.loop.core._losses import watch_losses
-from thinwire.loop.core._model_hooks import add_forward_pre_hook
 from thinwire.loop.core._optimizer import OptimizerPatch
 from thinwire.loop.core._overlap import Overlap
 from thinwire.loop.core._refuse import (
@@ -62,6 +60,9 @@ from thinwire.loop.core._unequal_lengths import AbstractJoin, start_join
 from thinwire.loop.core._unfreezing import can_unfreeze, refuse_unfreezing, take_in_unfrozen
 from thinwire.loop.data._checks import FirstBatchCheck, own_samples, watch_samplers
 from thinwire.loop.hooks._wrappers import how_to_begin_again
+from thinwire.loop.observer._calls import Forward, Kind, kind_of_pass
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._observer import observer
 from thinwire.loop.record._cost import ForwardCost
 from thinwire.loop.record._journal import Journal, Values, say
 from thinwire.loop.record._stats import Counts, Stats
@@ -164,6 +165,7 @@ class Loop:
         samples: the size of this rank's data set, if the script has given it.
         has_unequal_batches: whether the ranks' batches differ, so that their steps must not.
         inside_ddp: whether a hook has muted a DistributedDataParallel around the model.
+        before_zero_grad: called first in `optimizer.zero_grad()`.
         before_step: called first in `optimizer.step()` and in an early exchange.
         after_step: called after each step.
         before_finish: called before the method is run to its end.
@@ -201,6 +203,7 @@ class Loop:
         self.has_unequal_batches = False
         self.inside_ddp = False
 
+        self.before_zero_grad: list[Callable[[], None]] = []
         self.before_step: list[Callable[[], None]] = []
         self.after_step: list[Callable[[], None]] = []
         self.before_finish: list[Callable[[], None]] = []
@@ -412,7 +415,7 @@ class Loop:
         if several:
             self.stops.append(self.length.watch_loaders())
         if self.method.takes_loss:
-            self.stops.append(watch_losses(self._add_loss))
+            self.stops.append(observer.loss.listen(Listener.METHOD, self._add_loss))
         if self._cost is not None:
             self._cost.attach(self.model)
             self.stops.append(self._cost.detach)
@@ -422,7 +425,7 @@ class Loop:
         self.flat.mark_unused()
 
     def _training(self) -> int | None:
-        return self.steps if self.model.training and torch.is_grad_enabled() else None
+        return self.steps if kind_of_pass(self.model) is Kind.TRAINING else None
 
     def _watch_forward(self) -> None:
         """Let the program run on to where it needs the gradient as soon as a step begins.
@@ -432,12 +435,14 @@ class Loop:
         """
         if not self._watches_forward:
             self._watches_forward = True
-            self.stops.append(add_forward_pre_hook(self.model, self._on_forward, with_kwargs=True))
+            self.stops.append(
+                observer.before_forward(self.model, Listener.METHOD, self._on_forward)
+            )
 
     # The steps.
 
-    def _on_forward(self, model: nn.Module, args: Any, kwargs: Any) -> None:
-        if not model.training or not torch.is_grad_enabled() or inside_backward():
+    def _on_forward(self, forward: Forward) -> None:
+        if forward.kind is not Kind.TRAINING or forward.is_repeated:
             return
         if not self.inside_ddp:
             refuse_wrapped(self.comm.size)
@@ -445,7 +450,7 @@ class Loop:
         self._skip_exchanged()
         if self.chooser is not None:
             self.chooser.on_forward()
-        self._first_batches.see((args, kwargs))
+        self._first_batches.see((forward.args, forward.kwargs))
         if self.state is State.BETWEEN_STEPS:
             if self._changes.unfrozen:  # now, before the method sends anything for this step
                 self.follow_changes()
@@ -473,6 +478,8 @@ class Loop:
         if self.closed:
             self._optimizer_patch.plain_zero_grad(set_to_none)
             return
+        for call in self.before_zero_grad:
+            call()
         self._skip_exchanged()
         if self._overlap is not None:
             self._overlap.refuse_given("zero_grad() was called")

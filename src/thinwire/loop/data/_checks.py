@@ -6,6 +6,7 @@ that differ, and ranks that all train on the same samples.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import hashlib
 import os
@@ -20,9 +21,10 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from thinwire._base.advice import worded
-from thinwire._base.patching import SharedPatch
 from thinwire._base.torch_internals import tree_leaves
 from thinwire.loop.core._control import AbstractGather, Control, LoopComm
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._observer import observer
 from thinwire.tasks.fingerprint import data_difference, data_fingerprint
 from thinwire.wire.base import Comm, Task
 from thinwire.wire.virtual.remote import RemoteComm
@@ -50,6 +52,8 @@ _seen: weakref.WeakKeyDictionary[DistributedSampler[Any], tuple[int, int]] = (
 )
 """The epoch and the steps at which a training last iterated over each sampler."""
 _last: weakref.ref[DataLoader[Any]] | None = None
+_trainings: list[Training] = []
+_listening = contextlib.ExitStack()
 
 
 def watch_samplers(training: Training) -> Callable[[], None]:
@@ -62,12 +66,17 @@ def watch_samplers(training: Training) -> Callable[[], None]:
     Returns:
         How to stop; with the last loop the classes are as they were.
     """
-    remove = _trainings.add(training)
+    if not _trainings:
+        _listening.callback(observer.sampler.listen(Listener.DATA, _iter))
+        _listening.callback(observer.loader.listen(Listener.DATA, _loader_iter))
+    _trainings.append(training)
 
     def stop() -> None:
         global _last
-        remove()
-        _last = _last if _trainings.users else None
+        _trainings.remove(training)
+        if not _trainings:
+            _listening.close()
+            _last = None
 
     return stop
 
@@ -79,13 +88,13 @@ def last_loader() -> DataLoader[Any] | None:
 
 def _loader_iter(plain: Callable[..., Any], loader: DataLoader[Any]) -> Any:
     global _last
-    if any(training() is not None for training in _trainings.users):
+    if any(training() is not None for training in _trainings):
         _last = weakref.ref(loader)
     return plain(loader)
 
 
 def _iter(plain: Callable[..., Any], sampler: DistributedSampler[Any]) -> Iterator[Any]:
-    counts = [steps for training in _trainings.users if (steps := training()) is not None]
+    counts = [steps for training in _trainings if (steps := training()) is not None]
     if counts and sampler.shuffle:
         epoch, before = _seen.get(sampler, (None, 0))
         if epoch == sampler.epoch and 0 <= before < max(counts):
@@ -94,18 +103,12 @@ def _iter(plain: Callable[..., Any], sampler: DistributedSampler[Any]) -> Iterat
                 "was not called, so every epoch has the same batches. Call "
                 "sampler.set_epoch(epoch) at the start of each epoch",
                 SameOrder,
-                stacklevel=3,
+                stacklevel=4,
             )
             _seen[sampler] = (sampler.epoch, -1)
         elif epoch != sampler.epoch or before >= 0:
             _seen[sampler] = (sampler.epoch, max(counts))
     return plain(sampler)
-
-
-_DATA = "torch.utils.data"
-_trainings = SharedPatch(
-    {f"{_DATA}.DistributedSampler.__iter__": _iter, f"{_DATA}.DataLoader.__iter__": _loader_iter}
-)
 
 
 class SameData(UserWarning):

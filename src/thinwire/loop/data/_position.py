@@ -13,12 +13,13 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from thinwire._base.patching import patch
 from thinwire.loop.core._generators import States
 from thinwire.loop.core._running import running
 from thinwire.loop.hooks._base import open_hooks
+from thinwire.loop.observer._calls import may_train
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._observer import observer
 
 
 @dataclass
@@ -140,7 +141,7 @@ class Cursor:
 
     def begin(self, peek: bool) -> Pass:
         """Start a pass. One that is known not to train gets a whole epoch, never a loaded rest."""
-        last, looking = self.last, not torch.is_grad_enabled()
+        last, looking = self.last, not may_train()
         twin = any(pass_.open and not pass_.batches for pass_ in self.passes)
         position = replace(self._position) if last is None else Position(last.position.epoch + 1)
         if position.order is not None and (looking or peek or twin):
@@ -248,20 +249,19 @@ def _watch_loops() -> None:
     for hook in open_hooks:
         if hook not in _skipped:
             _skipped[hook] = 0
-            hook.undo.callback(patch("torch.GradScaler.update", _scaler_updated))
+            hook.undo.callback(observer.scaler_updated.listen(Listener.POSITION, _scaler_updated))
     for loop in running:
         before, _skipped[loop] = _skipped.get(loop), loop.decisions.skipped
         if before is None and not loop.closed:
             loop.after_step.append(_stepped)
-            loop.stops.append(patch("torch.GradScaler.update", _scaler_updated))
+            loop.stops.append(observer.scaler_updated.listen(Listener.POSITION, _scaler_updated))
             for pass_ in [pass_ for pass_ in _fresh if not pass_.open]:
                 del _fresh[pass_]
         if loop.steps if before is None else before != loop.decisions.skipped:
             _stepped()
 
 
-def _scaler_updated(plain: Any, *args: Any, **kwargs: Any) -> None:
-    plain(*args, **kwargs)
+def _scaler_updated() -> None:
     if _fresh:
         _stepped()
 
@@ -269,7 +269,9 @@ def _scaler_updated(plain: Any, *args: Any, **kwargs: Any) -> None:
 @functools.cache
 def _watch_optimizers() -> None:
     """Hear of steps outside our loops, as under DistributedDataParallel."""
-    register_optimizer_step_post_hook(lambda *_: None if running or not _cursors else _stepped())
+    observer.after_update.listen(
+        Listener.POSITION, lambda _: None if running or not _cursors else _stepped()
+    )
 
 
 def _some_gradients() -> list[tuple[torch.Tensor, float]]:

@@ -9,8 +9,8 @@ from typing import Any
 
 from torch.utils.data import IterableDataset
 
-from thinwire._base.patching import Patch, patch
-from thinwire._base.torch_internals import NEXT_BATCH
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._observer import observer
 
 
 class LoadingClock:
@@ -33,9 +33,9 @@ class LoadingClock:
         self.workers = 0
         self._now, self._inside = now, False
 
-    def start(self) -> Patch:
-        """Measure until the result is undone."""
-        return patch(NEXT_BATCH, self._next)
+    def start(self) -> Callable[[], None]:
+        """Measure until the result is called."""
+        return observer.batch.listen(Listener.TIMING, self._next)
 
     def _next(self, plain: Callable[..., Any], iterator: Any) -> Any:
         if self._inside:  # a dataset that reads from another loader

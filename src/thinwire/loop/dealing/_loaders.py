@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
-from torch.utils.data import BatchSampler, DistributedSampler
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from thinwire._base.patching import patch, this_thread
 from thinwire.loop.core._running import running
@@ -18,6 +18,8 @@ from thinwire.loop.dealing._source import why_loop_stops
 from thinwire.loop.dealing._training import WATCHED, Training
 from thinwire.loop.hooks._base import AbstractHook
 from thinwire.loop.hooks._muted import LoopHook
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._observer import observer
 
 
 class DealtLoaders:
@@ -32,8 +34,8 @@ class DealtLoaders:
         self._training: Training | None = None
         self._epochs: Epochs | None = None
         self.undo = contextlib.ExitStack()
-        self.undo.callback(patch("torch.utils.data.DataLoader.__iter__", self._iter))
-        self.undo.callback(patch("torch.utils.data.DataLoader.__len__", self._len))
+        self.undo.callback(observer.loader.listen(Listener.ON_DEMAND, self._iter))
+        self.undo.callback(observer.length(DataLoader).listen(Listener.ON_DEMAND, self._len))
         self.undo.callback(patch("torch.load", load_without_stand_in))
         self._thread = this_thread()
         self._samplers: set[type] = set()
@@ -71,8 +73,7 @@ class DealtLoaders:
         """No sooner, since unequal batches must see who asks for a sampler's length."""
         for kind in {type(batches), type(batches.sampler)} - self._samplers:
             self._samplers.add(kind)
-            target = "torch.utils.data.DistributedSampler.__len__"
-            self.undo.callback(patch(target, self._len, on=kind))
+            self.undo.callback(observer.length(kind).listen(Listener.ON_DEMAND, self._len))
 
     def _iter(self, plain: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
         training = self._training

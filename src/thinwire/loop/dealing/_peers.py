@@ -13,11 +13,12 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from thinwire._base.patches import COLLECTIVES
-from thinwire._base.patching import patch_everywhere
 from thinwire.errors import ThinwireError
-from thinwire.loop.core._catching_up import before_waiting, spans_all_ranks
+from thinwire.loop.core._catching_up import before_waiting
 from thinwire.loop.core._loop import Loop
+from thinwire.loop.observer._calls import Collective
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._observer import observer
 from thinwire.methods.serving import step_away
 from thinwire.runtime.control import packed, unpacked
 from thinwire.wire._survivors import lost_ranks, post_to_all
@@ -64,7 +65,7 @@ class Peers:
         self._away_at = 0
         self._notices = {rank: _Notice() for rank in range(comm.size) if rank != comm.rank}
         self._values: list[deque[Any]] = [deque() for _ in range(comm.size)]
-        undo = patch_everywhere("torch.distributed", COLLECTIVES.split(), self._on_collective)
+        undo = observer.collective.listen(Listener.ON_DEMAND, self._on_collective)
         before_waiting.append(self._before_waiting)
         loops[0].stops += [undo, lambda: before_waiting.remove(self._before_waiting)]
 
@@ -165,11 +166,11 @@ class Peers:
             for loop in self._loops:
                 step_away(loop.worker)
 
-    def _on_collective(self, _: str, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        if spans_all_ranks((*args, *kwargs.values()), self._comm.size):
+    def _on_collective(self, make_call: Callable[[Collective], Any], call: Collective) -> Any:
+        if call.spans(self._comm.size):
             self.collectives += 1
             is_awaited = not self._has_left or self._late_notice is not None
             if self._meets and self._loops[0].method.follows_speed and is_awaited:
                 self._announce()
             self.step_away()
-        return plain(*args, **kwargs)
+        return make_call(call)

@@ -11,12 +11,9 @@ import contextlib
 from collections.abc import Sequence
 from functools import partial
 
-import torch
-from torch.nn.parallel import DistributedDataParallel
-
-from thinwire._base.fibers import inside_backward
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._states import State
+from thinwire.loop.observer._calls import Forward
 from thinwire.loop.shared._sharing import Sharing
 from thinwire.methods import Continuous
 
@@ -43,12 +40,13 @@ def before_meeting(own: Sharing | None = None) -> None:
         sharing.before_meeting()
 
 
-def before_wrapper(ddp: DistributedDataParallel) -> None:
+def before_wrapper(forward: Forward) -> None:
     """A wrapper that isn't muted is called. It may send its buffers now, and its gradients next."""
-    if not _sharings or inside_backward():
+    if not _sharings or forward.is_repeated:
         return
+    ddp = forward.module
     # Only passes that all ranks make may count, and one rank may evaluate alone.
-    sends_gradients = torch.is_grad_enabled() and ddp.require_backward_grad_sync
+    sends_gradients = forward.has_gradients and ddp.require_backward_grad_sync
     sends_gradients = sends_gradients and any(param.requires_grad for param in ddp.parameters())
     if sends_gradients or ddp.will_sync_module_buffers():
         for sharing in _sharings:

@@ -39,13 +39,14 @@ from thinwire.loop import public
 from thinwire.loop.auto._bare import facts_of
 from thinwire.loop.core._control import Control, LoopComm, connect_ranks, disconnect
 from thinwire.loop.core._length import TrainingLength
-from thinwire.loop.core._losses import scalers
-from thinwire.loop.core._model_hooks import add_forward_pre_hook
 from thinwire.loop.core._steps import check_scales
 from thinwire.loop.hooks._base import AbstractHook, count_trainings, open_hooks
 from thinwire.loop.hooks._beside import before_meeting
 from thinwire.loop.hooks._wrappers import group_of, ranks_of
 from thinwire.loop.launch import current_launch
+from thinwire.loop.observer._calls import Forward
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._observer import observer
 from thinwire.loop.record._journal import Training, Values, asked
 from thinwire.loop.record._start import start_journal
 from thinwire.loop.shared._equalize import compare_models, send_missing
@@ -129,7 +130,7 @@ def bucket_hook(
             _start_journal(hook)
         elif current_launch().record is not None and group_of(ddp).size() == public.size():
             _start_journal(hook, timed=False)
-            hook.undo.callback(add_forward_pre_hook(ddp, hook.count_step))
+            hook.undo.callback(observer.before_forward(ddp, Listener.BUCKETS, hook.count_step))
         failed.pop_all()
     return hook
 
@@ -223,7 +224,7 @@ class DDPHook(AbstractHook):
         self._frozen = [param for param in self.model.parameters() if not param.requires_grad]
         # The ranks of one host have one kind of device, and so one precision.
         self._scales_compared = comm.simulated or len(set(comm.hosts or range(comm.size))) == 1
-        self.undo.callback(scalers.add(self._note_scale))
+        self.undo.callback(observer.scaling.listen(Listener.BUCKETS, self._note_scale))
 
     def _note_scale(self, scaler: torch.GradScaler) -> None:
         if not (self.method.exact and self._scales_compared):  # reading it waits for the device
@@ -254,9 +255,10 @@ class DDPHook(AbstractHook):
             add_sets(sets, memory)
         self._sent, self._overflowed = [], False
 
-    def count_step(self, ddp: nn.Module, *_: Any) -> None:
+    def count_step(self, forward: Forward) -> None:
         """A forward pass of a wrapper whose buckets don't come here."""
-        if self.journal is not None and torch.is_grad_enabled() and ddp.require_backward_grad_sync:
+        is_exchanged = forward.has_gradients and forward.module.require_backward_grad_sync
+        if self.journal is not None and is_exchanged:
             self._step += 1
             self.journal.stepped(self._step)
 

@@ -26,13 +26,16 @@ from thinwire._base.torch_internals import tree_leaves, tree_map_only
 from thinwire.checkpoints._files import read_file, write_file
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.loop.core._control import Control
-from thinwire.loop.core._model_hooks import add_forward_pre_hook, members
 from thinwire.loop.core._refuse import SavedOnBuckets
 from thinwire.loop.hooks._base import AbstractHook, Part
 from thinwire.loop.hooks._checkpoint_files import complete_file, complete_folder, part_name
 from thinwire.loop.hooks._group import has_lost_a_rank, share
 from thinwire.loop.hooks._wrappers import alive, asked_by_thinwire
 from thinwire.loop.launch import current_launch
+from thinwire.loop.observer._calls import Forward
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._model_hooks import members
+from thinwire.loop.observer._observer import observer
 from thinwire.loop.shared._equalize import PIECE
 from thinwire.runtime.control import gather
 from thinwire.wire.base import Comm
@@ -119,14 +122,14 @@ def _worth_comparing(x: Any) -> bool:
 
 
 def _keep_until_next_step(hook: AbstractHook, parts: list[Part]) -> None:
-    def on_forward(model: nn.Module, args: Any) -> None:
-        if torch.is_grad_enabled():
+    def on_forward(forward: Forward) -> None:
+        if forward.has_gradients:
             forget.close()
 
     forget = contextlib.ExitStack()
     if hook not in _gathered and not hook.closed:
         forget.callback(_gathered.pop, hook, None)
-        forget.callback(add_forward_pre_hook(hook.model, on_forward))
+        forget.callback(observer.before_forward(hook.model, Listener.CHECKPOINTS, on_forward))
         hook.undo.callback(forget.close)
     _gathered[hook] = parts
 

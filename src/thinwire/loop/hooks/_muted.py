@@ -13,7 +13,6 @@ from torch.optim import Optimizer
 
 from thinwire._base.torch_internals import tree_map_only
 from thinwire.loop.core._loop import Loop
-from thinwire.loop.core._model_hooks import as_one_model
 from thinwire.loop.core._refuse import SavedOnBuckets
 from thinwire.loop.core._steps import GradientRules
 from thinwire.loop.hooks._base import AbstractHook
@@ -22,6 +21,7 @@ from thinwire.loop.hooks._buckets import by_buckets
 from thinwire.loop.hooks._reducer import free_buckets
 from thinwire.loop.hooks._waits import Waits
 from thinwire.loop.hooks._wrappers import mute, ranks_of, refresh_scaled_steps
+from thinwire.loop.observer._model_hooks import as_one_model
 from thinwire.loop.public import begin_loops, end_loops
 from thinwire.loop.record._journal import Values
 from thinwire.loop.shared._files import watch_files

@@ -11,16 +11,13 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from thinwire._base.patching import patch
 from thinwire._base.torch_internals import inside_join
 from thinwire.errors import InputError
 from thinwire.loop.core._control import Control
-from thinwire.loop.core._model_hooks import add_forward_pre_hook, as_one_model
 from thinwire.loop.core._optimizer import optimized, state_tensors
 from thinwire.loop.core._refuse import Unsuited
 from thinwire.loop.core._settings import adopt, settings_of
@@ -30,6 +27,10 @@ from thinwire.loop.hooks._fallback import COMMUNICATES, check_optimizers, check_
 from thinwire.loop.hooks._muted import LoopHook
 from thinwire.loop.hooks._wrappers import alive, ddp_in, optimizers_of, release_frozen
 from thinwire.loop.launch import current_launch
+from thinwire.loop.observer._calls import Forward
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._model_hooks import as_one_model
+from thinwire.loop.observer._observer import observer
 from thinwire.loop.shared._equalize import equalize
 from thinwire.methods import Auto, Method
 
@@ -71,11 +72,11 @@ def call_before_training(
 ) -> None:
     """Make a call before each forward pass of the module that records gradients."""
 
-    def on_forward(*_: Any) -> None:
-        if torch.is_grad_enabled():
+    def on_forward(forward: Forward) -> None:
+        if forward.has_gradients:
             call()
 
-    undo.callback(add_forward_pre_hook(module, on_forward, prepend=True))
+    undo.callback(observer.before_forward(module, Listener.OPTIMIZERS, on_forward))
 
 
 class ScriptOptimizers:
@@ -99,7 +100,7 @@ class ScriptOptimizers:
         self._returns, self._compared = 0, False
         self._watched: list[nn.Module] = []
         self._watch(ddp_in(wrapped) or wrapped)
-        hook.lasting.callback(patch("torch.optim.Optimizer.add_param_group", self._on_group))
+        hook.lasting.callback(observer.new_parameters.listen(Listener.OPTIMIZERS, self._on_group))
         optimizers = given or optimizers_of(hook.model)
         if given or holds_all(hook.model, optimizers):
             self._begin(optimizers)

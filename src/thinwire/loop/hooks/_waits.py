@@ -18,11 +18,12 @@ import torch.distributed as dist
 
 from thinwire._base.advice import worded
 from thinwire._base.observing import tell
-from thinwire._base.patches import COLLECTIVES
-from thinwire._base.patching import patch_everywhere
-from thinwire.loop.core._catching_up import can_be_woken, spans_all_ranks
+from thinwire.loop.core._catching_up import can_be_woken
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._states import State
+from thinwire.loop.observer._calls import Collective
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._observer import observer
 from thinwire.loop.shared._sharing import Sharing
 from thinwire.methods import Method
 from thinwire.units import format_time
@@ -90,36 +91,38 @@ class Waits:
         self._this_step: list[tuple[tuple[str, str, str], float]] = []
         self._reported = bool(loop.comm.rank)
         loop.after_step.append(self._after_step)
-        names = (*COLLECTIVES.split(), "destroy_process_group")
-        undo.callback(patch_everywhere("torch.distributed", names, self._around))
+        undo.callback(observer.collective.listen(Listener.WAITS, self._on_collective))
+        undo.callback(observer.end.listen(Listener.WAITS, self._on_end))
 
     @property
     def _quiet(self) -> bool:
         """Whether nothing is counted: all has been said, or the script evaluates or saves."""
         return self._reported or self._sharing.showing
 
-    def _around(self, name: str, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        arguments = (*args, *kwargs.values())
-        if not spans_all_ranks(arguments, self._loop.comm.size):
-            return plain(*args, **kwargs)
-        if name == "destroy_process_group":
-            if all(group in (None, dist.group.WORLD) for group in arguments):
-                error = sys.exception()  # scripts call it in `finally`
-                self._close(None if isinstance(error, SystemExit) and not error.code else error)
-            return plain(*args, **kwargs)
+    def _on_end(self, make_call: Callable[[Collective], Any], call: Collective) -> Any:
+        error = sys.exception()  # whether any but SystemExit is handled, the script's end tells
+        is_world = all(group in (None, dist.group.WORLD) for group in call.arguments)
+        is_ours = is_world and call.spans(self._loop.comm.size)
+        if is_ours and (error is None or isinstance(error, SystemExit)):
+            self._close(error if error and error.code else None)
+        return make_call(call)
+
+    def _on_collective(self, make_call: Callable[[Collective], Any], call: Collective) -> Any:
+        if not call.spans(self._loop.comm.size):
+            return make_call(call)
         self.entered += 1
         self.inside_optimizer |= self._loop.state is State.IN_METHOD
-        self._sharing.before_collective(can_be_woken(kwargs))
+        self._sharing.before_collective(can_be_woken(call))
         counts = between_rounds(self._loop.method, self._loop.steps) and not self._quiet
-        if site := counts and _site(name, sys._getframe(1)):
+        if site := counts and _site(call.name, sys._getframe(1)):
             # NCCL only queues its work. A script that asks for no result isn't made to wait.
-            clock = time.monotonic if kwargs.get("async_op") else self._after_device
+            clock = time.monotonic if call.kwargs.get("async_op") else self._after_device
             began = clock()
-            result = plain(*args, **kwargs)
+            result = make_call(call)
             self._this_step.append((site, clock() - began))
         else:
-            result = plain(*args, **kwargs)
-        if name.endswith("barrier") and result is None:
+            result = make_call(call)
+        if call.name.endswith("barrier") and result is None:
             self._sharing.after_barrier()
         return result
 

@@ -21,8 +21,9 @@ from torch.optim import Optimizer
 
 from thinwire._base.advice import worded
 from thinwire._base.torch_internals import DDP_IGNORED
-from thinwire.loop.core._model_hooks import add_forward_hook, add_forward_pre_hook
 from thinwire.loop.core._optimizer import optimized
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._observer import observer
 
 M = TypeVar("M", bound=nn.Module)
 
@@ -160,7 +161,7 @@ def mute(ddp: DistributedDataParallel, on_forward: Callable[[bool], None]) -> It
     ended: list[bool] = []
 
     def before(*_: Any) -> None:
-        if ended:  # by an earlier hook of this very forward pass
+        if ended:  # by an earlier listener of this very forward pass
             return
         wanted.append(ddp.require_backward_grad_sync)
         ddp.require_backward_grad_sync = ddp.require_forward_param_sync = False
@@ -172,8 +173,8 @@ def mute(ddp: DistributedDataParallel, on_forward: Callable[[bool], None]) -> It
 
     with contextlib.ExitStack() as undo:
         undo.callback(ended.append, True)
-        undo.callback(add_forward_pre_hook(ddp, before))
-        undo.callback(add_forward_hook(ddp, after))
+        undo.callback(observer.before_forward(ddp, Listener.MUTING, before))
+        undo.callback(observer.after_forward(ddp, Listener.MUTING, after))
         yield
 
 

@@ -19,7 +19,8 @@ from torch import nn
 from thinwire._base.fibers import inside_backward
 from thinwire._base.operations import FlopCount, Inputs
 from thinwire._base.torch_internals import tree_leaves
-from thinwire.loop.core._model_hooks import add_forward_hook, add_forward_pre_hook
+from thinwire.loop.observer._calls import Forward
+from thinwire.loop.observer._model_hooks import add_forward_hook, add_forward_pre_hook
 from thinwire.wire.base import Work
 from thinwire.wire.virtual.remote import RemoteComm
 
@@ -137,7 +138,7 @@ class ForwardCost:
     def _before(self, module: nn.Module, args: Any, kwargs: Any) -> None:
         if [each for each in _process.watching if each._model is self._model][-1] is not self:
             return
-        if _process.calls or not torch.is_grad_enabled() or inside_backward():
+        if _process.calls or not Forward.of(module, args, kwargs).trains:
             _process.calls.append((self, module, None))
             return
         if module is self._model and self.overlap is not None and self.overlap.inputs is None:

@@ -17,8 +17,10 @@ from torch import nn
 from thinwire._base.observing import LastingStream, tell
 from thinwire._base.torch_internals import tree_leaves
 from thinwire.errors import InputError
-from thinwire.loop.core._model_hooks import add_forward_hook, add_forward_pre_hook
 from thinwire.loop.launch import current_launch
+from thinwire.loop.observer._calls import Forward, Kind
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._observer import observer
 from thinwire.methods import METHODS, Auto, Method
 from thinwire.wire.base import Comm
 from thinwire.wire.meter import Meter
@@ -260,17 +262,17 @@ class Journal:
         the same samples: under DDP, Lightning makes `training_step` the outer one."""
         under_way: list[int] = []
 
-        def enter(module: nn.Module, args: tuple[Any, ...], kwargs: Any) -> None:
-            counts = module.training and torch.is_grad_enabled() and not any(under_way)
-            under_way.append(num_samples([*args, kwargs]) if counts else 0)
+        def enter(forward: Forward) -> None:
+            counts = forward.kind is Kind.TRAINING and not any(under_way)
+            under_way.append(num_samples([*forward.args, forward.kwargs]) if counts else 0)
             if counts:
                 self.add_samples(under_way[-1])
 
         def leave(*_: Any) -> None:
             del under_way[-1:]
 
-        self._hooks.callback(add_forward_pre_hook(model, enter, with_kwargs=True))
-        self._hooks.callback(add_forward_hook(model, leave))
+        self._hooks.callback(observer.before_forward(model, Listener.RECORD, enter))
+        self._hooks.callback(observer.after_forward(model, Listener.RECORD, leave))
 
     def add_samples(self, samples: int, share: float = 1.0) -> None:
         """A training forward pass begins, of whose work this rank does a share."""

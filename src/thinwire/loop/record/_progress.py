@@ -18,11 +18,12 @@ import torch
 
 from thinwire._backend.connections import METER
 from thinwire._base.observing import tell
-from thinwire._base.patches import WAITING
-from thinwire._base.patching import patch_everywhere
 from thinwire._base.printing import printable
 from thinwire.loop.auto._links import time_all_reduce
 from thinwire.loop.launch import Ending, current_launch
+from thinwire.loop.observer._calls import Collective
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._observer import observer
 from thinwire.loop.record._journal import Training
 from thinwire.loop.record._outcome import (
     Counters,
@@ -114,7 +115,7 @@ class Progress:
         self._sent_before = 0
         self._planning = 0.0
         self._print_at, self._send_at = _FIRST_LINE, 0.0
-        self._undo: Callable[[], None] = lambda: None
+        self._listening = contextlib.ExitStack()
 
     def start(self, folder: str) -> list[str]:
         """Learn the run folder, and time the link. Returns the name of each rank's host. All ranks
@@ -130,7 +131,8 @@ class Progress:
             _met.append(self._names)
             self._say(f"{join_words(self._names)} have met; {self._time_link()}")
         self._sent_before = self._sent()
-        self._undo = patch_everywhere("torch.distributed", WAITING.split(), self._collective)
+        for event in observer.collective, observer.buffers:
+            self._listening.callback(event.listen(Listener.RECORD, self._on_collective))
         summarizing.append(self)
         return [name for name, _ in by_rank]
 
@@ -155,9 +157,9 @@ class Progress:
             f"and a small exchange takes {format_time(float(f'{latency:.2g}'))}"
         )
 
-    def _collective(self, _: str, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def _on_collective(self, make_call: Callable[[Collective], Any], call: Collective) -> Any:
         with self._comm.phase("wait"):
-            return plain(*args, **kwargs)
+            return make_call(call)
 
     def _clock(self) -> tuple[float, float]:
         """The time, and the seconds so far that went into waiting, exchanging and planning."""
@@ -279,7 +281,6 @@ class Progress:
 
     def stop(self) -> None:
         """Leave torch.distributed as it was."""
-        undo, self._undo = self._undo, lambda: None
-        undo()
+        self._listening.close()
         if self in summarizing:
             summarizing.remove(self)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -19,10 +19,12 @@ import torch
 
 from thinwire._base.advice import method_words
 from thinwire.checkpoints.fingerprints import checksums
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._observer import observer
 from thinwire.loop.shared._model import always_equal
 from thinwire.loop.shared._origins import copied_from, resemblances
 from thinwire.loop.shared._sharing import Sharing, has_modes, warn
-from thinwire.loop.shared._writes import Item, items_in, watch_writes, with_tensors
+from thinwire.loop.shared._writes import Item, items_in, with_tensors
 
 
 class _Watch:
@@ -121,7 +123,7 @@ def watch_files(sharing: Sharing) -> Callable[[], None]:
     """Look at each file that the script writes; returns what to call at the training's end."""
     end_last_watch()
     if not _watches:
-        _unpatch.append(watch_writes(_shared_content))
+        _unpatch.append(observer.write.listen(Listener.FILES, _on_write))
     _watches.append(watch := _Watch(sharing))
     return watch.end
 
@@ -145,16 +147,14 @@ def _drop(watches: list[_Watch]) -> None:
         _unpatch.pop()()
 
 
-@contextlib.contextmanager
-def _shared_content(content: list[Any], file: str) -> Iterator[list[Any]]:
-    """What a file is to hold: the shared weights in the place of this rank's own. May block."""
+def _on_write(write: Callable[[list[Any], str], Any], content: list[Any], file: str) -> Any:
+    """Write the shared weights in the place of this rank's own. May block."""
     _drop([watch for watch in _watches if watch.outdated])
     watches = [watch for watch in _watches if watch.needed]
     items = items_in(content) if watches else []
     # With `tw.state_dict()` it is a rank's own checkpoint, and a resume needs the rank's weights.
     if not items or any(item.key.rpartition(".")[2] == "shared_rng" for item in items):
-        yield content
-        return
+        return write(content, file)
     sharings = [watch.sharing for watch in watches if watch.sharing is not None]
     inside_round = any(not (sharing.showing or sharing.ranks_agree()) for sharing in sharings)
     with contextlib.ExitStack() as undo:
@@ -169,7 +169,7 @@ def _shared_content(content: list[Any], file: str) -> Iterator[list[Any]]:
             items = items_in(content)
         else:
             _warn_of_strangers(watches, items, file, inside_round)
-        yield content
+        return write(content, file)
 
 
 def _own_copies(sharing: Sharing, items: Sequence[Item]) -> dict[int, Callable[[], Any]]:

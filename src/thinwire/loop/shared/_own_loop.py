@@ -19,9 +19,10 @@ from torch import nn
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.loop.core._catching_up import before_waiting
 from thinwire.loop.core._loop import Loop
-from thinwire.loop.core._model_hooks import add_forward_pre_hook
 from thinwire.loop.core._running import running
 from thinwire.loop.hooks._base import open_hooks
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._observer import observer
 from thinwire.loop.shared._equalize import (
     channel_of,
     equalize,
@@ -169,7 +170,7 @@ def restore_own_weights(loop: Loop, own: Mapping[str, Any]) -> None:
 
     restore()
     once = contextlib.ExitStack()
-    once.callback(add_forward_pre_hook(loop.model, on_forward, prepend=True))
+    once.callback(observer.before_forward(loop.model, Listener.OWN_WEIGHTS, on_forward))
     loop.stops.append(once.close)
 
 

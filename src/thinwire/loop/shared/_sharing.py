@@ -36,13 +36,16 @@ from torch import nn
 from thinwire._base.advice import method_words, worded
 from thinwire._base.fibers import inside_backward
 from thinwire._base.observing import tell
-from thinwire._base.patching import patch, substitute, this_thread
+from thinwire._base.patching import substitute, this_thread
 from thinwire._base.torch_internals import version
 from thinwire.loop.core._catching_up import caught_up, wake_waiting, when_woken
 from thinwire.loop.core._loop import Loop
-from thinwire.loop.core._model_hooks import add_forward_pre_hook, add_state_dict_hook
 from thinwire.loop.hooks._wrappers import asked_by_thinwire
 from thinwire.loop.launch import current_launch
+from thinwire.loop.observer._calls import Forward, Kind
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._model_hooks import add_state_dict_hook
+from thinwire.loop.observer._observer import observer
 from thinwire.loop.shared._equalize import equalize
 from thinwire.loop.shared._mean import (
     AveragingService,
@@ -105,6 +108,7 @@ class Sharing:
         self._passes_without_grad = RarePasses()
         self._final: Weights | None = None
         for loop in loops:
+            loop.before_zero_grad.append(self.hide)  # the training goes on from there
             loop.before_step.append(self._before_step)
             loop.after_step.append(functools.partial(self._after_step, loop))
             for mode in ("train", "eval") if hooked and has_modes(loop.optimizer) else ():
@@ -112,10 +116,10 @@ class Sharing:
                 target = f"schedulefree.Optimizer.{mode}"
                 undo.callback(substitute(target, switch, on=loop.optimizer))
         if hooked:
-            undo.callback(add_forward_pre_hook(module, self._on_forward, prepend=True))
+            undo.callback(observer.before_forward(module, Listener.ONE_MODEL, self._on_forward))
             undo.callback(add_state_dict_hook(module, self._on_state_dict))
         if served:
-            undo.callback(patch("torch.utils.data.DataLoader.__iter__", self._on_epoch))
+            undo.callback(observer.loader.listen(Listener.ONE_MODEL, self._on_epoch))
             when_woken.append(self._publish_and_block)
             undo.callback(when_woken.remove, self._publish_and_block)
 
@@ -214,13 +218,6 @@ class Sharing:
             buffer = self.model.module.get_buffer(name).data
             self._until_training.callback(buffer.copy_, buffer.clone())
         self._swap_in(mean)
-        for loop in self._loops:  # `zero_grad` would take the mean's memory for a moved model
-            hiding = patch("torch.optim.Optimizer.zero_grad", self._hiding, on=loop.optimizer)
-            self._until_training.callback(hiding)
-
-    def _hiding(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        self.hide()
-        return plain(*args, **kwargs)
 
     def hide(self) -> None:
         """Give this rank its own model back, unless it is inside `together()`."""
@@ -312,17 +309,17 @@ class Sharing:
         self._epoch_began = True
         return plain(loader)
 
-    def _on_forward(self, module: nn.Module, args: Any) -> None:
-        if module.training and torch.is_grad_enabled():
+    def _on_forward(self, forward: Forward) -> None:
+        if forward.kind is Kind.TRAINING:
             self.hide()
             self._gradients = self._gradient_versions()
-        elif module.training:
+        elif forward.kind is Kind.WITHOUT_GRADIENTS:
             # That it evaluates is a guess, so there is no warning where the mean can't be had.
             if self._passes_without_grad.is_rare(self.loop.steps) and self.local:
                 self._request()
         elif self.showing or not self.local or self._inside_step:
             return
-        elif self._trains_in_train_mode or not torch.is_grad_enabled():
+        elif forward.kind is Kind.EVALUATION or self._trains_in_train_mode:
             frequent = self._used_every_step("forward")
             reason = "it evaluates after every step" if frequent else self._request()
             if reason and not ("evaluation" in self._said or self.ranks_agree()):

@@ -1,27 +1,17 @@
-"""Notices the files that a script writes, and finds the tensors in them.
-
-`save_pretrained`, Accelerate, Lightning and the Trainer all write by `torch.save` or by
-safetensors. Scripts also write arrays and lists by NumPy, pickle, joblib and json.
-"""
+"""Finds the tensors in what a script writes to a file."""
 
 from __future__ import annotations
 
 import contextlib
 import copy
-import importlib
 import io
-import os
-import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import nn
-
-from thinwire._base.patches import WRITERS
-from thinwire._base.patching import patch_everywhere
 
 _DEPTH = 16
 """Levels of containers and objects that are searched for tensors."""
@@ -41,44 +31,6 @@ class Item(NamedTuple):
     key: str
     tensor: torch.Tensor
     source: Any
-
-
-def watch_writes(
-    around: Callable[[Any, str], contextlib.AbstractContextManager[Any]],
-) -> Callable[[], None]:
-    """Write each file that others than thinwire write inside `with around(content, file)`.
-
-    Args:
-        around: gives the content to write. `content` is the list of the writer's arguments, and
-            `file` is the file's name, or "a file".
-
-    Returns:
-        How to stop.
-    """
-    writing: list[str] = []
-
-    def watched(name: str, write: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if writing:  # one writer calls another
-            return write(*args, **kwargs)
-        arguments = [*args, *kwargs.values()]
-        names = (getattr(x, "name", None) if isinstance(x, io.IOBase) else x for x in arguments)
-        file = next((str(x) for x in names if isinstance(x, str | os.PathLike)), "a file")
-        writing.append(file)
-        try:
-            with around(arguments, file) as content:
-                by_name = dict(zip(kwargs, content[len(args) :], strict=True))
-                return write(*content[: len(args)], **by_name)
-        finally:
-            writing.clear()
-
-    with contextlib.suppress(ImportError):  # libraries import these only when they save
-        importlib.import_module("safetensors.torch")
-        importlib.import_module("safetensors.numpy")
-    stops = contextlib.ExitStack()
-    for module, names in WRITERS.items():
-        if module in sys.modules:
-            stops.callback(patch_everywhere(module, names.split(), watched))
-    return stops.close
 
 
 def items_in(content: list[Any]) -> list[Item]:

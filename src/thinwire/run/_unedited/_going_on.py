@@ -12,27 +12,28 @@ import numbers
 import os
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import torch
-from torch.nn.parallel import DistributedDataParallel
 
 from thinwire._backend import estimates
 from thinwire._backend.group import WireGroup
-from thinwire._base.fibers import inside_backward
 from thinwire._base.observing import tell
-from thinwire._base.patching import patch_everywhere
 from thinwire.loop import rank, size
 from thinwire.loop.interface import (
+    Collective,
+    Forward,
     Journal,
     LeftOut,
+    Listener,
     Loop,
     UnequalBatches,
     hook_of,
     num_samples,
+    observer,
     open_hooks,
     running,
 )
@@ -104,17 +105,16 @@ class GoingOn:
         if not name or not goes_on(load_method(method)):
             return
         allow_losses(self._decider)
-        patch_everywhere("torch.distributed", ("all_gather_object", "gather_object"), _gather)
+        observer.collective.listen(Listener.GOING_ON, _on_collective)
         if rank() == 0:
             self._file = Path(name)
+            observer.before_wrapper.listen(Listener.GOING_ON, self._before_forward)
             estimates.on_estimate.append(lambda: setattr(self, "_has_estimated", True))
 
-    def before_forward(
-        self, ddp: DistributedDataParallel, args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> None:
-        """A wrapped model is called."""
-        if self._file is None or not torch.is_grad_enabled() or inside_backward():
+    def _before_forward(self, forward: Forward) -> None:
+        if self._file is None or not forward.trains:
             return
+        ddp, args, kwargs = forward[:3]
         hook = hook_of(ddp.module)
         loop = hook.loops[0] if hook is not None and hook.loops else None
         self._is_suited = loop is not None and isinstance(ddp.process_group, WireGroup)
@@ -239,15 +239,18 @@ def _left_out_words(count: int) -> str:
     return f"About {count:,} samples were left out" if count else "No samples were left out"
 
 
-def _gather(name: str, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+def _on_collective(make_call: Callable[[Collective], Any], call: Collective) -> Any:
     """The backend sees only an object's bytes, so it is told here if those are single numbers."""
-    if not _is_metric(kwargs["obj"] if "obj" in kwargs else args[name == "all_gather_object"]):
-        return plain(*args, **kwargs)
-    if name == "all_gather_object":
-        has_repeated = estimates.gather_objects(lambda: plain(*args, **kwargs))
+    if call.name not in ("all_gather_object", "gather_object"):
+        return make_call(call)
+    is_for_all = call.name == "all_gather_object"
+    if not _is_metric(call.kwargs["obj"] if "obj" in call.kwargs else call.args[is_for_all]):
+        return make_call(call)
+    if is_for_all:
+        has_repeated = estimates.gather_objects(lambda: make_call(call))
     else:
         with estimates.repeating_for_lost() as repeats:
-            plain(*args, **kwargs)
+            make_call(call)
         has_repeated = bool(repeats.ranks)
     if has_repeated:
         estimates.note_estimate()

@@ -16,7 +16,6 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from thinwire._base.advice import advise_flags
 from thinwire._base.importing import when_imported
@@ -28,6 +27,8 @@ from thinwire.loop.interface import (
     NO_OPTIMIZER,
     AbstractHook,
     DealtLoaders,
+    Forward,
+    Listener,
     UnequalBatches,
     Unsuited,
     accept_fallback,
@@ -37,13 +38,13 @@ from thinwire.loop.interface import (
     equalize_by_group,
     hook_of,
     keep_exact,
+    observer,
     open_hooks,
     optimized,
     optimizers_of,
     running,
     tell_of_equal_steps,
     watch_loads,
-    watch_losses,
 )
 from thinwire.loop.launch import Launch, current_launch, set_launch
 from thinwire.methods import Auto, Continuous, load_method
@@ -56,7 +57,6 @@ def impose(
     spec: MethodSpec,
     on_start: Callable[[nn.Module], None],
     parts: Parts | None = "equal",
-    on_forward: Callable[[DistributedDataParallel, Any, Any], None] | None = None,
 ) -> UnequalBatches | None:
     """Have the script that runs next in this process train with a method.
 
@@ -64,7 +64,6 @@ def impose(
         spec: the method.
         on_start: called with the model whenever the method has begun to train one.
         parts: the ranks' shares of each batch; None for the default of `thinwire run`.
-        on_forward: called before each call of a wrapped model, with it and the call's arguments.
 
     Returns:
         What divides the batches; None if they stay equal.
@@ -75,7 +74,7 @@ def impose(
     deals = is_asynchronous and choose_method(spec.name, spec.settings)[0].follows_speed
     may_deal = deals or kind in (Auto, Continuous)
     unequal = UnequalBatches(parts) if parts != "equal" and size() > 1 else None
-    hooking = _Hooking(kind is Auto, DealtLoaders() if may_deal else None, unequal)
+    hooking = _Hooking(kind is Auto, DealtLoaders() if may_deal else None)
 
     def started(model: nn.Module) -> None:
         hooking.hooked.update(model.modules())
@@ -86,10 +85,8 @@ def impose(
             tell_of_equal_steps(open_hooks[-1].method, "Lightning counts the batches itself")
 
     set_launch(Launch(method=spec.name, settings=spec.settings, on_start=started, parts=parts))
-    hooking.install(on_forward)
     # The baseline `ddp` keeps PyTorch's first broadcast.
-    wrap = functools.partial(_wrap, spec.name != "ddp", unequal)
-    patch("torch.nn.parallel.DistributedDataParallel.__init__", wrap)
+    observer.wrapping.listen(Listener.HOOKING, functools.partial(_wrap, spec.name != "ddp"))
     add_trainer_callback()
     when_imported("accelerate.accelerator", _watch_accelerators)
     for name in LIGHTNINGS:
@@ -155,13 +152,12 @@ class _Hooking:
     Args:
         auto: whether the method is `auto`, which leaves a model to DDP if it can't be hooked.
         loaders: deals the batches, for a method that may go by speed.
-        unequal: divides each batch by the ranks' shares.
 
     Attributes:
         hooked: the modules that a method trains or has trained, with their wrappers.
     """
 
-    def __init__(self, auto: bool, loaders: DealtLoaders | None, unequal: UnequalBatches | None):
+    def __init__(self, auto: bool, loaders: DealtLoaders | None):
         self._auto, self._left_to_ddp = auto, False
         self.hooked: weakref.WeakSet[nn.Module] = weakref.WeakSet()
         self._without_optimizer: weakref.WeakSet[nn.Module] = weakref.WeakSet()
@@ -170,38 +166,23 @@ class _Hooking:
         # By wrapper without an optimizer: the hook that sends its gradients, if one can.
         self._exact: MutableMapping[nn.Module, AbstractHook | None] = weakref.WeakKeyDictionary()
         self._loaders = loaders
-        self._unequal = unequal
         self._hooks: weakref.WeakSet[AbstractHook] = weakref.WeakSet()
         self._loss: _StepLoss | None = None
+        self._is_watching_steps = False
+        observer.before_wrapper.listen(Listener.HOOKING, self._before_forward)
+        observer.after_wrapper.listen(Listener.HOOKING, self._after_forward)
+        if loaders is not None:
+            observer.after_wrapper.listen(Listener.ON_DEMAND, self._follow_loaders)
 
-    def install(self, on_forward: Callable[..., None] | None) -> None:
-        """Patch torch for the rest of the process; see `impose`."""
-        before: Any = torch.compiler.disable(self._before_forward)
-        after: Any = torch.compiler.disable(self._after_forward)
-
-        def hooked_call(call: Any, ddp: Any, *args: Any, **kwargs: Any) -> Any:
-            before(ddp, args, kwargs, on_forward)
-            output = call(ddp, *args, **kwargs)
-            after(ddp, output)
-            return output
-
-        patch("torch.nn.parallel.DistributedDataParallel.__call__", hooked_call)
-
-    def _before_forward(
-        self, ddp: DistributedDataParallel, args: Any, kwargs: Any, then: Callable[..., None] | None
-    ) -> None:
-        self._hook(ddp)
+    def _before_forward(self, forward: Forward) -> None:
+        ddp = forward.module
+        if forward.has_gradients and ddp not in self.hooked:
+            self._hook(ddp)
         hook = hook_of(ddp.module)
         if hook is None or hook.is_on_buckets:
-            before_wrapper(ddp)
-        if self._unequal is not None:
-            self._unequal.before_forward(ddp, args, kwargs)
-        if then is not None:
-            then(ddp, args, kwargs)
+            before_wrapper(forward)
 
     def _hook(self, ddp: DistributedDataParallel) -> None:
-        if not torch.is_grad_enabled() or ddp in self.hooked:
-            return
         if ddp in self._without_optimizer:
             if self._auto and not (self.hooked or self._left_to_ddp):  # it updates by hand
                 self._leave_to_ddp(ddp, Unsuited(NO_OPTIMIZER))
@@ -234,8 +215,9 @@ class _Hooking:
             self._frozen[ddp] = [param for param in ddp.parameters() if id(param) in held]
             return
         # A trial pass, or a teacher that is never trained.
-        if not self._without_optimizer:
-            register_optimizer_step_pre_hook(self._on_step)
+        if not self._is_watching_steps:
+            self._is_watching_steps = True
+            observer.before_update.listen(Listener.HOOKING, self._on_step)
         self._without_optimizer.add(ddp)
 
     def _leave_to_ddp(self, ddp: DistributedDataParallel, problem: Unsuited) -> None:
@@ -251,12 +233,12 @@ class _Hooking:
                 if any(id(param) in held for param in ddp.parameters()):
                     self._without_optimizer.remove(ddp)
 
-    def _after_forward(self, ddp: DistributedDataParallel, output: Any) -> None:
+    def _after_forward(self, *_: Any) -> None:
         if self._loss is not None:
             self._loss.after_forward()
-        if self._unequal is not None:
-            self._unequal.after_forward(ddp, output)
-        hook = self._loaders and hook_of(ddp.module)
+
+    def _follow_loaders(self, forward: Forward, _: Any) -> None:
+        hook = hook_of(forward.module.module)
         if self._loaders and hook and hook in self._hooks:
             self._loaders.follow(hook)
 
@@ -272,8 +254,8 @@ class _StepLoss:
     def __init__(self) -> None:
         self._sum: torch.Tensor | None = None
         self._steps: list[int] = []
-        watch_losses(self._add)
-        register_optimizer_step_pre_hook(self._on_step)
+        observer.loss.listen(Listener.HOOKING, self._add)
+        observer.before_update.listen(Listener.HOOKING, self._on_step)
 
     def after_forward(self) -> None:
         """Forget a step on DDP's buckets that the script has skipped."""
@@ -311,7 +293,6 @@ def _watch_accelerators(module: Any) -> None:
 
 def _wrap(
     spares: bool,
-    unequal: UnequalBatches | None,
     init: Any,
     ddp: Any,
     module: nn.Module,
@@ -325,8 +306,6 @@ def _wrap(
     if spares and whole_world and kwargs.get("init_sync", True) and dist.is_initialized():
         _equalize_frozen(module)
     init(ddp, module, *args, **kwargs)
-    if unequal is not None:
-        unequal.on_wrap(ddp)
 
 
 def _equalize_frozen(module: nn.Module) -> None:

@@ -33,7 +33,7 @@ from thinwire.errors import (
     WorkerFailedError,
 )
 from thinwire.loop import rank
-from thinwire.loop.interface import ddp_in, open_hooks, running, watch_losses
+from thinwire.loop.interface import Listener, ddp_in, observer, open_hooks, running
 from thinwire.run._unedited._disk import full_disk_behind
 from thinwire.run._unedited.failure import LOST_FILE, SAVING_FILE, STARTED_FILE, tell_launcher
 
@@ -104,7 +104,7 @@ class Rescue:
             self._models += [] if reference in self._models else [reference]
         if not self._watching:
             self._watching = True
-            watch_losses(self._on_backward)
+            observer.loss.listen(Listener.RESCUE, self._on_backward)
             script = threading.get_ident()
             threading.Thread(target=self._watch, args=[script], daemon=True).start()
 

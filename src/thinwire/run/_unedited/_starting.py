@@ -11,21 +11,20 @@ import weakref
 from collections.abc import Sequence
 from typing import Any
 
-import torch
 from torch import nn
 
 from thinwire._base.observing import tell
-from thinwire._base.patching import patch
 from thinwire.loop import rank, size
 from thinwire.loop.interface import (
+    Forward,
+    Listener,
     Schedule,
-    add_forward_pre_hook,
     ddp_in,
+    observer,
     open_hooks,
     running,
     schedule_watchers,
     sharded_loaders,
-    watch_losses,
 )
 from thinwire.run._unedited._agreement import Facts, Source, compare_ranks, source_of
 from thinwire.run._unedited._folder_order import FirstHostsOrder, answer_listings, roots_of
@@ -84,9 +83,10 @@ class Start:
             return
         self._seeding = seeding
         self._store = store
-        patch("torch.utils.data.DataLoader.__iter__", self._on_loader)
-        patch("torch.nn.parallel.DistributedDataParallel.__init__", self._on_wrap)
-        watch_losses(lambda _: self._begin(None))  # a script may call only parts of its model
+        observer.loader.listen(Listener.START, self._on_loader)
+        observer.wrapping.listen(Listener.START, self._on_wrap)
+        # A script may call only parts of its model.
+        observer.loss.listen(Listener.START, lambda _: self._begin(None))
         schedule_watchers.append(self._begin)
 
     def on_start(self, model: nn.Module) -> None:
@@ -103,7 +103,7 @@ class Start:
         self._pending = True
         ddp = ddp_in(model)
         self._config = getattr(model if ddp is None else ddp.module, "config", None)
-        self._hooks.callback(add_forward_pre_hook(model, self._on_forward, prepend=True))
+        self._hooks.callback(observer.before_forward(model, Listener.START, self._on_forward))
 
     def _on_wrap(self, init: Any, *args: Any, **kwargs: Any) -> None:
         init(*args, **kwargs)
@@ -118,8 +118,8 @@ class Start:
             self._sources[iterator] = source_of(loader, size())
         return iterator
 
-    def _on_forward(self, *_: Any) -> None:
-        if torch.is_grad_enabled():
+    def _on_forward(self, forward: Forward) -> None:
+        if forward.has_gradients:
             self._begin(None)
 
     def _begin(self, schedule: Schedule | None) -> None:

@@ -12,7 +12,7 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +20,7 @@ from torch import nn
 
 from thinwire._base.system.signals import CAN_INTERRUPT, TERMINATE
 from thinwire.loop import rank
-from thinwire.loop.interface import items_in, watch_writes
+from thinwire.loop.interface import Listener, items_in, observer
 from thinwire.run._unedited._rescue import Rescue
 from thinwire.run._unedited.failure import STOP_FILE, TIME_TO_SAVE, answer_file
 
@@ -59,7 +59,7 @@ class Stopping:
             return
         self._watching = True
         if rank() == 0:
-            watch_writes(self._on_write)
+            observer.write.listen(Listener.STOPPING, self._on_write)
         threading.Thread(target=self._watch, args=[self._file], daemon=True).start()
 
     def keep_work(self, _: BaseException | None = None) -> None:
@@ -83,14 +83,14 @@ class Stopping:
             signal.signal(signal.SIGINT, signal.SIG_IGN)
         self.keep_work()
 
-    @contextlib.contextmanager
-    def _on_write(self, content: list[Any], _: str) -> Iterator[list[Any]]:
-        yield content
+    def _on_write(self, write: Callable[..., Any], content: list[Any], file: str) -> Any:
+        result = write(content, file)
         if self._models and not self._has_saved:
             written = sum(item.tensor.numel() for item in items_in(content))
             params = (param for model in self._models for param in model.parameters())
             # Half is enough, since a file may leave out tied weights.
             self._has_saved = 2 * written >= sum(x.numel() for x in params if x.requires_grad)
+        return result
 
     def _watch(self, file: Path) -> None:
         while not self.is_asked:

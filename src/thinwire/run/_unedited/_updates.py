@@ -9,16 +9,15 @@ from typing import Any
 import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
-from thinwire._base.patching import Patch, patch
 from thinwire._base.torch_internals import tree_leaves
-from thinwire.loop.interface import nodes_behind
+from thinwire.loop.interface import Listener, nodes_behind, observer
 
 _WATCHED = 4
 _VALUES = 4096
 """The tensors of each backward pass that are looked at, and the values of each."""
 
 
-def watch_updates(on_update: Callable[[], None]) -> list[Patch]:
+def watch_updates(on_update: Callable[[], None]) -> list[Callable[[], None]]:
     """Call before each backward pass whose weights have changed since their last one.
 
     Passes alone prove nothing: some scripts estimate gradients for long before they train.
@@ -36,7 +35,8 @@ def watch_updates(on_update: Callable[[], None]) -> list[Patch]:
             on_update()
         return plain(*args, **kwargs)
 
-    return [patch(f"torch.autograd.{name}", before_backward) for name in ("backward", "grad")]
+    events = observer.backward, observer.gradient
+    return [event.listen(Listener.LAUNCHER, before_backward) for event in events]
 
 
 def _weights(outputs: list[Any]) -> Iterator[torch.Tensor]:

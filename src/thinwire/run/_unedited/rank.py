@@ -20,7 +20,6 @@ from typing import Any, NoReturn
 import msgspec
 import torch.distributed as dist
 from torch import nn
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from thinwire._base import log
 from thinwire._base.observing import tell
@@ -36,11 +35,13 @@ from thinwire.errors import (
 )
 from thinwire.loop import finish, rank, size
 from thinwire.loop.interface import (
+    Listener,
     at_exit,
     choose_method,
     close_hooks,
     end_loops,
     method_name,
+    observer,
     open_hooks,
     running,
 )
@@ -258,12 +259,12 @@ class _Watch:
         self.rescue = Rescue(report.close)
         self.stopping = Stopping(self.rescue)
         self._start = Start(program.arguments, request.quiet)
-        self._counting = register_optimizer_step_pre_hook(self._on_step)
         # Not by an audit hook, which can't be removed and would slow down every step.
         self._watching = [
             patch("subprocess.Popen.__init__", self._on_popen),
             patch("os.system", self._on_system),
             *(patch(f"os.{name}", self._on_exec) for name in ("execv", "execve")),
+            observer.before_update.listen(Listener.LAUNCHER, self._on_step),
             *watch_updates(self._on_update),
         ]
         for name in ("spawn", "start_processes"):
@@ -284,7 +285,7 @@ class _Watch:
         else:
             place_frameworks()
             going_on = GoingOn(self._spec.name, self.rescue, lambda: self.stopping.is_asked)
-            self._unequal = impose(self._spec, self.on_start, parts, going_on.before_forward)
+            self._unequal = impose(self._spec, self.on_start, parts)
             going_on.unequal = self._unequal
             report.last_warning = going_on.close
         allow_any_device()
@@ -310,7 +311,6 @@ class _Watch:
         if not self.started and leads_host and size() > 1 and not self._request.quiet:
             tell(f"{self._program.name} trains with {self._label(model)} on {size()} ranks")
         self.started = True
-        self._counting.remove()
         for undo in self._watching:
             undo()
         self._handover.started.touch()

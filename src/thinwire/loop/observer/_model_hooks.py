@@ -48,11 +48,14 @@ def members(model: nn.Module) -> list[nn.Module]:
 class _Hook:
     """A function that is found again among a module's hooks."""
 
-    def __init__(self, function: Callable[..., Any]):
-        self._function = function
+    def __init__(self, function: Callable[..., Any], may_be_traced: bool = True):
+        self.function = function
+        self._call: Any = function
+        if may_be_traced:
+            self._call = torch.compiler.disable(lambda *args: function(*args))
 
     def __call__(self, *args: Any) -> Any:
-        return self._function(*args)
+        return self._call(*args)
 
 
 setattr(_Hook, NOT_COMPILED, True)  # a compiled model calls it as it is
@@ -62,19 +65,26 @@ def add_forward_pre_hook(
     model: nn.Module, hook: Callable[..., Any], *, with_kwargs: bool = False, prepend: bool = False
 ) -> Callable[[], None]:
     """`register_forward_pre_hook`; returns how to remove it."""
-    ours, options = _Hook(torch.compiler.disable(hook)), {"with_kwargs": with_kwargs}
+    ours, options = _Hook(hook), {"with_kwargs": with_kwargs}
     return _add(model, lambda x: x.register_forward_pre_hook(ours, prepend=prepend, **options))
 
 
 def add_forward_hook(model: nn.Module, hook: Callable[..., Any]) -> Callable[[], None]:
     """`register_forward_hook`, called always and with keywords; returns how to remove it."""
-    ours = _Hook(torch.compiler.disable(hook))
+    ours = _Hook(hook)
     return _add(model, lambda x: x.register_forward_hook(ours, with_kwargs=True, always_call=True))
 
 
 def add_state_dict_hook(model: nn.Module, hook: Callable[..., Any]) -> Callable[[], None]:
     """`register_state_dict_pre_hook`; returns how to remove it."""
-    return _add(model, lambda x: x.register_state_dict_pre_hook(_Hook(hook)))
+    ours = _Hook(hook, may_be_traced=False)
+    return _add(model, lambda x: x.register_state_dict_pre_hook(ours))
+
+
+def hooks_on(module: nn.Module) -> list[Callable[..., Any]]:
+    """The functions that this file has added to a module."""
+    hooks = (hook for table in _hooks_of(module) for hook in table.values())
+    return [hook.function for hook in hooks if isinstance(hook, _Hook)]
 
 
 def _add(model: nn.Module, register: Callable[[nn.Module], RemovableHandle]) -> Callable[[], None]:
@@ -85,7 +95,7 @@ def _add(model: nn.Module, register: Callable[[nn.Module], RemovableHandle]) -> 
     def remove_and_forget() -> None:
         for member, handle in handles:
             handle.remove()
-            if not any(isinstance(hook, _Hook) for d in _hooks_of(member) for hook in d.values()):
+            if not hooks_on(member):
                 member.__dict__.pop(_REDUCE, None)
 
     return remove_and_forget

@@ -1,0 +1,1 @@
+"""Sees what a script does, and tells the listeners in their order."""

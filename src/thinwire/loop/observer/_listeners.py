@@ -1,0 +1,100 @@
+"""Who hears of what a script does, in which order, and why in that order.
+
+A listener is named in the order of each event that it hears of. For an event that goes *around* a
+call, the first listener is the outermost: it begins first, ends last, and may replace the arguments
+or the result. Paths are below `loop`, and those with `run/` below `run/_unedited`.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+
+
+class Listener(Enum):
+    """A feature that follows the script. The value is its file."""
+
+    START = "run/_starting.py"  # seeds the ranks, and compares their data at the first pass
+    LAUNCHER = "run/rank.py"  # refuses a script that trains where no method can act
+    HOOKING = "run/_imposed.py"  # gives each DDP model the method, and logs the loss
+    GOING_ON = "run/_going_on.py"  # lets the run go on without a lost joiner
+    RESCUE = "run/_rescue.py"  # saves the weights if it can't
+    STOPPING = "run/_stopping.py"  # saves them when the run is stopped, unless the script does
+    SERVED = "serve/pacing.py"  # trains for a server
+    OPTIMIZERS = "hooks/_script.py"  # follows the script's optimizers, and resumes their state
+    MUTING = "hooks/_wrappers.py"  # turns DDP's own exchange off
+    BUCKETS = "hooks/_buckets.py"  # runs a method on DDP's buckets instead
+    CHECKPOINTS = "hooks/_checkpoints.py"  # gathers the ranks' states for a framework's file
+    WAITS = "hooks/_waits.py"  # tells ONE_MODEL of collectives, and says what they cost
+    ONE_MODEL = "shared/_sharing.py"  # shows the ranks' mean to an evaluation or a save
+    OWN_WEIGHTS = "shared/_own_loop.py"  # gives a resumed rank its own weights for a saved mean
+    FILES = "shared/_files.py"  # sees to it that a file holds that mean
+    METHOD = "core/_loop.py"  # runs the method's program
+    GRADIENTS = "gradients.py"  # exchanges before clipping, and agrees on overflows
+    CATCHING_UP = "core/_catching_up.py"  # takes empty steps for those that the rank has skipped
+    ON_DEMAND = "dealing/_loaders.py"  # gives faster ranks more batches
+    UNEQUAL = "batches/_unequal.py"  # gives them larger ones
+    TIMING = "data/_timing.py"  # times and counts the batches of all loaders
+    DATA = "data/_checks.py"  # warns of samplers and data that the ranks can't share
+    POSITION = "data/_position.py"  # knows where a loader of `tw.shard` is to resume
+    RECORD = "record/_journal.py"  # counts samples and waits, for the progress and the report
+
+
+# The events of a step, in the order in which they come.
+
+LOADER = (
+    Listener.SERVED,
+    Listener.ONE_MODEL,
+    Listener.DATA,
+    Listener.START,  # seeds before any sampler draws, and must see the iterator that the script has
+    Listener.ON_DEMAND,  # may never ask torch for an iterator, so no listener could follow it
+)
+SAMPLER = (Listener.DATA,)
+LENGTH = (Listener.ON_DEMAND, Listener.UNEQUAL)  # only the former changes the answer
+BATCH = (Listener.TIMING, Listener.UNEQUAL)  # cutting a batch counts as loading it
+INDICES = (Listener.UNEQUAL,)
+
+WRAPPER = (
+    Listener.HOOKING,  # the others need the model's hook
+    Listener.UNEQUAL,
+    Listener.GOING_ON,  # counts the samples that UNEQUAL has just found for this pass
+)
+FORWARD = (
+    Listener.START,  # ranks with other data are told so before anything waits for them
+    Listener.OWN_WEIGHTS,
+    Listener.OPTIMIZERS,  # may begin or end the method, and with it most of the following
+    Listener.ONE_MODEL,  # takes the mean away before the method looks at the weights
+    Listener.MUTING,
+    Listener.METHOD,
+    Listener.BUCKETS,
+    Listener.RECORD,
+    Listener.CHECKPOINTS,
+    Listener.SERVED,
+)
+AFTER_FORWARD = (Listener.MUTING, Listener.RECORD)
+AFTER_WRAPPER = (Listener.HOOKING, Listener.UNEQUAL, Listener.ON_DEMAND)
+
+SCALING = (Listener.GRADIENTS, Listener.BUCKETS)
+BACKWARD = (Listener.UNEQUAL, Listener.LAUNCHER)  # the former weights the gradient
+LOSS = (Listener.UNEQUAL, Listener.START, Listener.METHOD, Listener.RESCUE, Listener.HOOKING)
+GRADIENTS = (Listener.GRADIENTS,)  # clipping, unscaling, and a GradScaler's step
+# `optimizer.step()` of a model that a method trains goes to `Loop.on_step`, which has the order of
+# what follows. These two come from torch's own step, of any optimizer.
+BEFORE_UPDATE = (Listener.LAUNCHER, Listener.HOOKING, Listener.SERVED)
+AFTER_UPDATE = (Listener.POSITION, Listener.UNEQUAL)
+SCALER_UPDATED = (Listener.GRADIENTS, Listener.POSITION)  # the former completes a skipped step
+
+# The other events.
+
+COLLECTIVE = (
+    # A rank that waits for this one, in either of the next two, must learn that it won't come.
+    Listener.ON_DEMAND,
+    Listener.WAITS,
+    Listener.RECORD,  # all that follows counts as waiting
+    Listener.CATCHING_UP,
+    Listener.UNEQUAL,  # compares shapes by a collective, so the ranks must have caught up
+    Listener.GOING_ON,  # has the backend estimate the script's own gather, and not that one
+)
+WRITE = (Listener.STOPPING, Listener.FILES)  # a file counts as saved when it has been written
+WRAPPING = (Listener.START, Listener.HOOKING, Listener.UNEQUAL)
+NEW_PARAMETERS = (Listener.OPTIMIZERS,)
+END = (Listener.WAITS,)

@@ -1,0 +1,316 @@
+"""The observer of a script: one wrapper for each name, and one event for what has happened.
+
+    script ─► a wrapper of this file ─► an event ─► its listeners, in the order of `_listeners.py`
+
+    stop = observer.collective.listen(Listener.RECORD, count_as_waiting)
+
+A name is wrapped only while its event has a listener. `Observer` has the events in the order of a
+step. The listeners of an event that goes *around* a call get the function that they are to call,
+and then the call's arguments.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import importlib
+import io
+import os
+import sys
+from collections.abc import Callable, Sequence
+from typing import Any, TypeAlias
+
+import torch
+from torch import nn
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
+
+from thinwire._base.devices import note_activations
+from thinwire._base.patches import COLLECTIVES, WRITERS
+from thinwire._base.patching import patch, patch_everywhere, this_thread
+from thinwire._base.torch_internals import CLIP, NEXT_BATCH, NEXT_INDICES, UNSCALE
+from thinwire.loop.observer import _listeners as order
+from thinwire.loop.observer._calls import Collective, Forward
+from thinwire.loop.observer._events import Event, Undo
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._model_hooks import (
+    add_forward_hook,
+    add_forward_pre_hook,
+    hooks_on,
+    members,
+)
+
+Around: TypeAlias = Callable[..., Any]
+AroundCollective: TypeAlias = Callable[[Callable[[Collective], Any], Collective], Any]
+AroundWrite: TypeAlias = Callable[[Callable[[list[Any], str], Any], list[Any], str], Any]
+OnForward: TypeAlias = Callable[[Forward], object]
+
+_DATA = "torch.utils.data"
+_DDP = "torch.nn.parallel.DistributedDataParallel"
+_SCALER = "torch.GradScaler"
+
+
+class Observer:
+    """The events of a process. Those of one model come from `before_forward` and `after_forward`.
+
+    Attributes:
+        loader: around `iter(loader)`.
+        sampler: around `iter(sampler)` of a DistributedSampler.
+        batch: around `next()` on a loader's iterator.
+        indices: around that iterator's draw of a batch's indices.
+        before_wrapper: a DDP module is called, before any of its hooks.
+        after_wrapper: that call has returned; also gets the output.
+        scaling: a GradScaler is about to scale a loss.
+        backward: around `torch.autograd.backward`.
+        gradient: around `torch.autograd.grad`.
+        loss: `backward()` has run on this scalar, which comes without a GradScaler's factor. The
+            tensor is the script's own, which it may overwrite. So copy what is read later.
+        clipping: torch is about to clip these gradients; returns those that it is to clip.
+        unscaling: around a GradScaler's look for overflows in an optimizer's gradients.
+        scaler_stepped: a GradScaler has taken or skipped this optimizer's step.
+        before_update: torch's own step of this optimizer begins.
+        after_update: it has ended.
+        scaler_updated: a GradScaler has updated its scale.
+        collective: around a collective of the script.
+        buffers: around DDP's broadcast of a model's buffers.
+        message: around a send to single ranks.
+        write: around the writing of a file, with the writer's arguments and the file's name.
+        wrapping: around DDP's constructor.
+        new_parameters: around an optimizer's `add_param_group`, which its constructor calls too.
+        end: around `destroy_process_group`.
+    """
+
+    def __init__(self) -> None:
+        self.loader = _around(order.LOADER, f"{_DATA}.DataLoader.__iter__")
+        self.sampler = _around(order.SAMPLER, f"{_DATA}.DistributedSampler.__iter__")
+        self.batch = _around(order.BATCH, NEXT_BATCH)
+        self.indices = _around(order.INDICES, NEXT_INDICES)
+
+        self._wrapper_call = _Shared(self._watch_wrappers)
+        self.before_wrapper = Event[OnForward](order.WRAPPER, self._wrapper_call.use)
+        self.after_wrapper = Event[Callable[[Forward, Any], object]](
+            order.AFTER_WRAPPER, self._wrapper_call.use
+        )
+
+        self._scale = _Shared(lambda: patch(f"{_SCALER}.scale", self._on_scale))
+        self.scaling = Event[Callable[[torch.GradScaler], object]](order.SCALING, self._scale.use)
+        self.backward = _around(order.BACKWARD, "torch.autograd.backward")
+        self.gradient = _around(order.BACKWARD, "torch.autograd.grad")
+        self.loss = Event[Callable[[torch.Tensor], object]](order.LOSS, self._watch_losses)
+        self.clipping = Event[Callable[[list[torch.Tensor]], list[torch.Tensor]]](
+            order.GRADIENTS, lambda _: patch(CLIP, self._on_clipping)
+        )
+        self.unscaling = _around(order.GRADIENTS, UNSCALE)
+        self.scaler_stepped = Event[Callable[[torch.optim.Optimizer], object]](
+            order.GRADIENTS, lambda _: patch(f"{_SCALER}.step", self._on_scaler_step)
+        )
+        self.before_update = _on_step(order.BEFORE_UPDATE, register_optimizer_step_pre_hook)
+        self.after_update = _on_step(order.AFTER_UPDATE, register_optimizer_step_post_hook)
+        self.scaler_updated = Event[Callable[[], object]](
+            order.SCALER_UPDATED, lambda _: patch(f"{_SCALER}.update", self._on_scaler_update)
+        )
+
+        self.collective = _distributed(order.COLLECTIVE, COLLECTIVES)
+        self.buffers = _distributed(order.COLLECTIVE, "_broadcast_coalesced")
+        self.message = _distributed(order.COLLECTIVE, "send batch_isend_irecv")
+        self.write = Event[AroundWrite](order.WRITE, self._watch_writers, by_name=True)
+        self.wrapping = _around(order.WRAPPING, f"{_DDP}.__init__")
+        self.new_parameters = _around(order.NEW_PARAMETERS, "torch.optim.Optimizer.add_param_group")
+        self.end = _distributed(order.END, "destroy_process_group")
+        self._lengths: dict[type, Event[Around]] = {}
+        self._writing: set[tuple[int, int]] = set()
+
+    def length(self, kind: type) -> Event[Around]:
+        """Around `len()` of a DataLoader, or of the samplers of one class."""
+        if kind not in self._lengths:
+            name = "DataLoader" if kind is torch.utils.data.DataLoader else "DistributedSampler"
+            self._lengths[kind] = _around(order.LENGTH, f"{_DATA}.{name}.__len__", kind)
+        return self._lengths[kind]
+
+    def before_forward(self, model: nn.Module, listener: Listener, function: OnForward) -> Undo:
+        """Call before each forward pass of a model, and before the script's own hooks on it.
+        Returns how to stop."""
+        return _listen_to(model, _BeforeForward, listener, function)
+
+    def after_forward(
+        self, model: nn.Module, listener: Listener, function: Callable[[], object]
+    ) -> Undo:
+        """Call after each forward pass of a model, also one that fails. Returns how to stop."""
+        return _listen_to(model, _AfterForward, listener, function)
+
+    # The wrappers.
+
+    def _watch_wrappers(self) -> Undo:
+        def begin(ddp: nn.Module, args: Any, kwargs: Any) -> None:
+            self.before_wrapper.tell(Forward.of(ddp, args, kwargs))
+
+        def end(ddp: nn.Module, args: Any, kwargs: Any, output: Any) -> None:
+            self.after_wrapper.tell(Forward.of(ddp, args, kwargs), output)
+
+        before: Any = torch.compiler.disable(begin)
+        after: Any = torch.compiler.disable(end)
+
+        # A compiler may trace this function, so it hands nothing of thinwire's from call to call.
+        def call(plain: Any, ddp: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+            before(ddp, args, kwargs)
+            output = plain(ddp, *args, **kwargs)
+            after(ddp, args, kwargs, output)
+            return output
+
+        return patch(f"{_DDP}.__call__", call)
+
+    def _on_scale(self, plain: Any, scaler: torch.GradScaler, outputs: Any) -> Any:
+        self.scaling.tell(scaler)
+        scaled = plain(scaler, outputs)
+        if self.loss.functions and isinstance(scaled, torch.Tensor):
+            vars(scaled)["_unscaled"] = outputs.detach()
+        return scaled
+
+    def _watch_losses(self, _: object) -> Undo:
+        undo = contextlib.ExitStack()
+        undo.callback(patch("torch.Tensor.backward", self._on_backward))
+        undo.callback(self._scale.use())
+        return undo.close
+
+    def _on_backward(self, plain: Any, loss: torch.Tensor, *args: Any, **kwargs: Any) -> None:
+        note_activations(loss.device)
+        plain(loss, *args, **kwargs)
+        if loss.numel() == 1 and not loss.is_meta:
+            self.loss.tell(vars(loss).get("_unscaled", loss).detach())
+
+    def _on_clipping(self, plain: Any, lists: list[Any], *args: Any, **kwargs: Any) -> Any:
+        grads = lists[0]
+        for function in self.clipping.functions:
+            grads = function(grads)
+        return plain([grads or lists[0], *lists[1:]], *args, **kwargs)
+
+    def _on_scaler_step(
+        self, plain: Any, scaler: Any, optimizer: Any, *args: Any, **kwargs: Any
+    ) -> Any:
+        result = plain(scaler, optimizer, *args, **kwargs)
+        self.scaler_stepped.tell(optimizer)
+        return result
+
+    def _on_scaler_update(self, plain: Any, *args: Any, **kwargs: Any) -> None:
+        plain(*args, **kwargs)
+        self.scaler_updated.tell()
+
+    def _watch_writers(self, _: object) -> Undo:
+        """`save_pretrained`, Accelerate, Lightning and the Trainer all write by `torch.save` or by
+        safetensors. Scripts also write arrays and lists by NumPy, pickle, joblib and json."""
+        with contextlib.suppress(ImportError):  # libraries import these only when they save
+            importlib.import_module("safetensors.torch")
+            importlib.import_module("safetensors.numpy")
+        undo = contextlib.ExitStack()
+        for module, names in WRITERS.items():
+            if module in sys.modules:
+                undo.callback(
+                    patch_everywhere(module, names.split(), self._on_write, all_threads=True)
+                )
+        return undo.close
+
+    def _on_write(self, _: str, plain: Any, /, *args: Any, **kwargs: Any) -> Any:
+        def write(content: list[Any], _: str) -> Any:
+            by_name = dict(zip(kwargs, content[len(args) :], strict=True))
+            return plain(*content[: len(args)], **by_name)
+
+        thread = this_thread()
+        if thread in self._writing:  # one writer calls another
+            return plain(*args, **kwargs)
+        arguments = [*args, *kwargs.values()]
+        names = (getattr(x, "name", None) if isinstance(x, io.IOBase) else x for x in arguments)
+        file = next((str(x) for x in names if isinstance(x, str | os.PathLike)), "a file")
+        self._writing.add(thread)
+        try:
+            return self.write.around(write, arguments, file)
+        finally:
+            self._writing.discard(thread)
+
+
+def _around(listeners: Sequence[Listener], target: str, owner: Any = None) -> Event[Around]:
+    return Event[Around](listeners, lambda event: patch(target, event.around, on=owner))
+
+
+def _on_step(
+    listeners: Sequence[Listener], register: Callable[..., Any]
+) -> Event[Callable[[torch.optim.Optimizer], object]]:
+    def attach(event: Event[Any]) -> Undo:
+        return register(lambda optimizer, *_: event.tell(optimizer)).remove
+
+    return Event(listeners, attach)
+
+
+def _distributed(listeners: Sequence[Listener], names: str) -> Event[AroundCollective]:
+    def make_call(plain: Any, call: Collective) -> Any:
+        return plain(*call.args, **call.kwargs)
+
+    def attach(event: Event[AroundCollective]) -> Undo:
+        def wrapper(name: str, plain: Any, /, *args: Any, **kwargs: Any) -> Any:
+            return event.around(functools.partial(make_call, plain), Collective(name, args, kwargs))
+
+        return patch_everywhere("torch.distributed", names.split(), wrapper, all_threads=True)
+
+    return Event(listeners, attach, by_name=True)
+
+
+class _Shared:
+    """A wrapper that serves several events, and stays for as long as one of them needs it."""
+
+    def __init__(self, attach: Callable[[], Undo]):
+        self._attach = attach
+        self._users = 0
+        self._detach: Undo = lambda: None
+
+    def use(self, _: object = None) -> Undo:
+        if not self._users:
+            self._detach = self._attach()
+        self._users += 1
+        return self._release
+
+    def _release(self) -> None:
+        self._users -= 1
+        if not self._users:
+            self._detach()
+
+
+class _BeforeForward:
+    """The one hook of thinwire's before a module's forward passes."""
+
+    def __init__(self, module: nn.Module):
+        self.event = Event[OnForward](
+            order.FORWARD,
+            lambda _: add_forward_pre_hook(module, self, with_kwargs=True, prepend=True),
+        )
+
+    def __call__(self, module: nn.Module, args: Any, kwargs: Any = None) -> None:
+        # torch leaves out the keywords if an earlier hook of this very pass has removed this one.
+        self.event.tell(Forward.of(module, args, kwargs or {}))
+
+
+class _AfterForward:
+    """The one hook of thinwire's after them."""
+
+    def __init__(self, module: nn.Module):
+        self.event = Event[Any](order.AFTER_FORWARD, lambda _: add_forward_hook(module, self))
+
+    def __call__(self, *_: Any) -> None:
+        self.event.tell()
+
+
+def _listen_to(
+    model: nn.Module,
+    kind: type[_BeforeForward] | type[_AfterForward],
+    listener: Listener,
+    function: Any,
+) -> Undo:
+    """The module itself holds the hook with its listeners, so nothing else keeps it alive."""
+    undo = contextlib.ExitStack()
+    for module in members(model):
+        hook = next((x for x in hooks_on(module) if isinstance(x, kind)), None) or kind(module)
+        undo.callback(hook.event.listen(listener, function))
+    return undo.close
+
+
+observer = Observer()

@@ -1,0 +1,173 @@
+"""One observer wraps each of torch's names once, and tells its listeners in a written order."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import json
+import re
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+from torch.utils.data import DataLoader
+
+import thinwire.loop
+from thinwire.loop.observer._calls import Kind
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._observer import observer
+
+LOOP = Path(thinwire.loop.__file__).parent
+UNEDITED = LOOP.parent / "run/_unedited"
+SOURCES = {path: path.read_text() for x in (LOOP, UNEDITED) for path in x.rglob("*.py")}
+
+
+def noting(calls, name):
+    def around(plain, *args):
+        calls.append(name)
+        return plain(*args)
+
+    return around
+
+
+@pytest.mark.parametrize("step", [1, -1])
+def test_listeners_hear_in_the_written_order_whenever_they_came(step):
+    calls, plain = [], DataLoader.__iter__
+    listeners = [Listener.ONE_MODEL, Listener.START, Listener.ON_DEMAND]
+    with contextlib.ExitStack() as undo:
+        for listener in listeners[::step]:
+            undo.callback(observer.loader.listen(listener, noting(calls, listener)))
+        assert DataLoader.__iter__.__wrapped__ is plain
+        assert [x.item() for x in DataLoader([7])] == [7]
+    assert calls == listeners
+    assert DataLoader.__iter__ is plain
+
+
+def test_a_listener_needs_a_place_in_the_order():
+    with pytest.raises(AssertionError, match="a place in this event's order"):
+        observer.loader.listen(Listener.RESCUE, print)
+
+
+def test_a_listener_that_comes_during_an_event_hears_the_next_one():
+    model, calls = nn.Linear(1, 1), []
+    with contextlib.ExitStack() as undo:
+
+        def begin(_):
+            stop()
+            undo.callback(observer.before_forward(model, Listener.METHOD, calls.append))
+
+        stop = observer.before_forward(model, Listener.OPTIMIZERS, begin)
+        model(torch.ones(1))
+        assert calls == []
+        model(torch.ones(1))
+        assert len(calls) == len(model._forward_pre_hooks) == 1
+        assert not copy.deepcopy(model)._forward_pre_hooks
+    assert not model._forward_pre_hooks
+
+
+def test_the_kind_of_each_pass_is_decided_once_for_all_listeners():
+    model, x, passes = nn.Linear(1, 1), torch.ones(1), []
+    stop = observer.before_forward(model, Listener.METHOD, passes.append)
+    for mode in (model.train, model.eval):
+        mode()(x)
+        with torch.no_grad():
+            model(input=x)
+    checkpoint(model.train(), x, use_reentrant=False).backward()
+    stop()
+    assert [(forward.kind, forward.trains) for forward in passes] == [
+        (Kind.TRAINING, True),
+        (Kind.WITHOUT_GRADIENTS, False),
+        (Kind.IN_EVAL_MODE, True),
+        (Kind.EVALUATION, False),
+        (Kind.TRAINING, True),
+        (Kind.TRAINING, False),
+    ]
+    assert (passes[0].args, passes[1].kwargs) == ((x,), {"input": x})
+
+
+def test_each_listener_hears_of_the_files_of_its_own_thread(tmp_path):
+    calls = []
+    with contextlib.ExitStack() as undo:
+
+        def listen_and_write(listener):
+            undo.callback(observer.write.listen(listener, noting(calls, listener)))
+            torch.save(1, tmp_path / "file")
+
+        listen_and_write(Listener.STOPPING)
+        thread = threading.Thread(target=listen_and_write, args=[Listener.FILES])
+        thread.start()
+        thread.join()
+    assert calls == [Listener.STOPPING, Listener.FILES]
+
+
+@pytest.mark.parametrize("listener", Listener)
+def test_each_listener_names_a_file_in_which_it_listens(listener):
+    folder, _, name = listener.value.partition("/")
+    other = {"run": UNEDITED / name, "serve": LOOP.parent / listener.value}
+    assert f"Listener.{listener.name}" in other.get(folder, LOOP / listener.value).read_text()
+
+
+def test_only_the_observer_asks_what_a_pass_is_or_wraps_the_calls_of_a_step():
+    asking = [path.name for path, text in SOURCES.items() if "is_grad_enabled" in text]
+    assert asking == ["_calls.py"]
+    of_a_step = re.compile(
+        r"register_optimizer_step|patch_everywhere\(\s*\"torch"
+        r"|patch\(\s*(NEXT_|f?\"torch\.(autograd|Tensor|GradScaler|nn|utils\.data\.D))"
+    )
+    wrapping = [path.name for path, text in SOURCES.items() if of_a_step.search(text)]
+    assert wrapping == ["_observer.py"]
+
+
+SCRIPT = """
+import collections, json, torch, torch.distributed as dist
+from torch.optim import optimizer as optimizers
+from torch.utils.data import DataLoader, DistributedSampler
+from thinwire._base import patching
+
+def wrappers():
+    counts = collections.Counter()
+    for top in list(patching._topmost.values()):
+        each = top
+        while each is not None:
+            counts[f"{top._key[0]} {top._name}"] += 1
+            each = each._below
+    for function, arounds in patching._arounds.items():
+        counts[f"{function.__module__}.{function.__name__}"] = len(arounds)
+    for name, module in (("wrapper", model), ("model", model.module)):
+        counts[f"before the {name}"] = len(module._forward_pre_hooks)
+        counts[f"after the {name}"] = len(module._forward_hooks)
+    counts["before a step"] = len(optimizers._global_optimizer_pre_hooks)
+    return counts
+
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+data = torch.randn(96, 4)
+most = collections.Counter()
+for x in DataLoader(data, 4, sampler=DistributedSampler(data)):
+    optimizer.zero_grad()
+    model(x).square().mean().backward()
+    optimizer.step()
+    model.state_dict()
+    most |= wrappers()
+if dist.get_rank() == 0:
+    print(json.dumps(most), file=open("wrappers.json", "w"))
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.distributed
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["auto", "continuous"])
+def test_no_name_has_two_wrappers_in_a_plain_loop(tmp_path, method):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    command = ["run", "--hosts", "1", "--processes", "2", "--method", method, "train.py"]
+    subprocess.run([sys.executable, "-m", "thinwire", *command], cwd=tmp_path, check=True)
+    most = json.loads((tmp_path / "wrappers.json").read_text())
+    assert most["torch.distributed.distributed_c10d.all_reduce"] == most["before the model"] == 1
+    assert {name: count for name, count in most.items() if count > 1} == {}
