@@ -30,7 +30,6 @@ from thinwire.loop.dealing._on_demand import OnDemand
 from thinwire.loop.dealing._peers import Peers
 from thinwire.loop.dealing._training import tell_of_equal_steps
 from thinwire.loop.hooks._base import AbstractHook, Part, close_hooks, hook_of, open_hooks
-from thinwire.loop.hooks._beside import before_wrapper
 from thinwire.loop.hooks._checkpoint_files import (
     complete_file,
     complete_folder,
@@ -111,7 +110,6 @@ __all__ = [
     "asked",
     "at_exit",
     "batch_indices",
-    "before_wrapper",
     "begin_loops",
     "between_rounds",
     "charging_backward",

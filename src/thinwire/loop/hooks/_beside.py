@@ -11,9 +11,14 @@ import contextlib
 from collections.abc import Sequence
 from functools import partial
 
+from torch.nn.parallel import DistributedDataParallel
+
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._states import State
+from thinwire.loop.hooks._base import hook_of
 from thinwire.loop.observer._calls import Forward
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._observer import observer
 from thinwire.loop.shared._sharing import Sharing
 from thinwire.methods import Continuous
 
@@ -31,6 +36,9 @@ def train_beside_others(
     for loop in loops:
         loop.before_step.append(partial(_before_step, sharing, loop))
         loop.after_step.append(partial(_after_step, sharing))
+    if not loops[0].comm.simulated:  # there no rank can ask for the others' weights
+        on_wrapper = partial(_before_wrapper, sharing)
+        undo.callback(observer.before_wrapper.listen(Listener.OTHER_MODELS, on_wrapper))
 
 
 def before_meeting(own: Sharing | None = None) -> None:
@@ -40,17 +48,21 @@ def before_meeting(own: Sharing | None = None) -> None:
         sharing.before_meeting()
 
 
-def before_wrapper(forward: Forward) -> None:
-    """A wrapper that isn't muted is called. It may send its buffers now, and its gradients next."""
-    if not _sharings or forward.is_repeated:
+def _before_wrapper(sharing: Sharing, forward: Forward) -> None:
+    """A wrapper is called. Unless it is muted, it may send its buffers now and gradients next."""
+    if forward.is_repeated or _is_muted(forward.module):
         return
     ddp = forward.module
     # Only passes that all ranks make may count, and one rank may evaluate alone.
     sends_gradients = forward.has_gradients and ddp.require_backward_grad_sync
     sends_gradients = sends_gradients and any(param.requires_grad for param in ddp.parameters())
     if sends_gradients or ddp.will_sync_module_buffers():
-        for sharing in _sharings:
-            sharing.before_collective()
+        sharing.before_collective()
+
+
+def _is_muted(ddp: DistributedDataParallel) -> bool:
+    hook = hook_of(ddp.module)
+    return hook is not None and not hook.is_on_buckets
 
 
 def _others(own: Sharing | None) -> list[Sharing]:

@@ -25,6 +25,7 @@ class Listener(Enum):
     BUCKETS = "hooks/_buckets.py"  # runs a method on DDP's buckets instead
     CHECKPOINTS = "hooks/_checkpoints.py"  # gathers the ranks' states for a framework's file
     WAITS = "hooks/_waits.py"  # tells ONE_MODEL of collectives, and says what they cost
+    OTHER_MODELS = "hooks/_beside.py"  # tells it of the waits that another model causes
     ONE_MODEL = "shared/_sharing.py"  # shows the ranks' mean to an evaluation or a save
     OWN_WEIGHTS = "shared/_own_loop.py"  # gives a resumed rank its own weights for a saved mean
     FILES = "shared/_files.py"  # sees to it that a file holds that mean
@@ -55,6 +56,7 @@ INDICES = (Listener.UNEQUAL,)
 
 WRAPPER = (
     Listener.HOOKING,  # the others need the model's hook
+    Listener.OTHER_MODELS,
     Listener.UNEQUAL,
     Listener.GOING_ON,  # counts the samples that UNEQUAL has just found for this pass
 )

@@ -32,7 +32,6 @@ from thinwire.loop.interface import (
     UnequalBatches,
     Unsuited,
     accept_fallback,
-    before_wrapper,
     check_world,
     choose_method,
     equalize_by_group,
@@ -178,9 +177,6 @@ class _Hooking:
         ddp = forward.module
         if forward.has_gradients and ddp not in self.hooked:
             self._hook(ddp)
-        hook = hook_of(ddp.module)
-        if hook is None or hook.is_on_buckets:
-            before_wrapper(forward)
 
     def _hook(self, ddp: DistributedDataParallel) -> None:
         if ddp in self._without_optimizer:
