@@ -126,12 +126,13 @@ def test_all_ranks_start_from_the_files_that_the_first_host_has_at_the_start(pc)
 
 OUTLASTS = """
 import os, sys, time
+from thinwire.run._unedited._mailbox import Mailbox
 assert float(os.environ["THINWIRE_SILENCE"]) > 400
-open(os.environ["THINWIRE_STARTED_FILE"], "w").close()
+Mailbox.of_rank().started.write()
 print("training", flush=True)
 while not os.path.exists("stop") or not (code := open("stop").read()):
     time.sleep(0.05)
-open("model", "w").write(str(os.path.exists(os.environ["THINWIRE_LOST_FILE"])))
+open("model", "w").write(str(Mailbox.of_rank().alone.exists()))
 sys.exit(int(code))
 """
 

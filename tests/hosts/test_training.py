@@ -50,7 +50,7 @@ class Pause(hf.TrainerCallback):
             time.sleep(600)
 
 # The first host would give a script that stands at one line five minutes to go on.
-sys.modules["thinwire.run._unedited._rescue"]._STILL_TURNS = 2
+sys.modules["thinwire.run._unedited._rescue"]._STILL_TURNS = 10
 
 hf.set_seed(0)
 model = hf.AutoModelForCausalLM.from_pretrained(sys.argv[1])
@@ -147,12 +147,15 @@ def test_plain_ddp_trains_and_the_store_is_on_loopback_only(pc):
 CAUSE_FIRST = """
 import os, sys, time, types
 
-def await_loss(_):
-    while not os.path.exists(os.environ["THINWIRE_LOST_FILE"]):
+_mailbox = sys.modules["thinwire.run._unedited._mailbox"]
+
+def sleep(seconds):
+    while seconds == _mailbox._HEAD_START and not _mailbox.Mailbox.of_rank().alone.exists():
         time.sleep(0.01)
+    time.sleep(seconds)
 
 if os.environ["RANK"] == "0":
-    sys.modules["thinwire.run._unedited.failure"].time = types.SimpleNamespace(sleep=await_loss)
+    _mailbox.time = types.SimpleNamespace(sleep=sleep)
 """
 """The head start that rank 0 gives the cause of its error lasts until its launcher knows that."""
 

@@ -12,6 +12,7 @@ import torch
 
 from thinwire.loop.interface import UnequalDataWarning
 from thinwire.run._unedited import _folder_order
+from thinwire.run._unedited._mailbox import Mailbox
 from thinwire.wire.store import host_store
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow]
@@ -21,7 +22,7 @@ import glob, json, os, random, time, numpy, torch, torch.distributed as dist
 from pathlib import Path
 from torch.utils.data import DataLoader, DistributedSampler, random_split
 from thinwire.run._unedited import _rescue
-_rescue._TURN = 0.05
+_rescue._WAITING_TURNS = 5
 rank = int(os.environ["RANK"])
 def report(**values): Path("report.json").write_text(json.dumps(values))
 def await_file(path):
@@ -50,21 +51,23 @@ def hosts(folder, script, *flags):
         MASTER_PORT=store.port, TORCHELASTIC_USE_AGENT_STORE=True, TORCHELASTIC_RUN_ID="none",
         THINWIRE_HOSTS=1, THINWIRE_STORE=f"127.0.0.1:{store.port}", THINWIRE_SEED=5,
         THINWIRE_INTERFACE="127.0.0.1", THINWIRE_SILENCE=830,
-        THINWIRE_LOST_FILE=folder / "lost", THINWIRE_STARTED_FILE=folder / "started",
     )  # fmt: skip
+    # As after a restart, since this launcher can't start the ranks again.
+    mailbox = Mailbox(str(folder), is_restarted=True)
     ranks = []
     with contextlib.ExitStack() as stack:
         for rank, name in enumerate("ab"):
             (home := folder / name).mkdir(exist_ok=True)
             (home / "t.py").write_text(COMMON + script)
             variables |= dict(RANK=rank, GROUP_RANK=rank, THINWIRE_HOST_ID=name)
+            variables |= mailbox.variables(rank)
             env = os.environ | {key: str(value) for key, value in variables.items()}
             log = stack.enter_context((home / "log").open("w"))
             command = [sys.executable, "-m", "thinwire", "run", *flags, "t.py"]
             ranks.append(subprocess.Popen(command, cwd=home, env=env, stdout=log, stderr=log))
             stack.callback(ranks[-1].kill)
         code = ranks[0].wait(300)
-        if not (folder / "lost").exists():
+        if not mailbox.alone.exists():
             ranks[1].wait(300)
     reports = [json.loads(file.read_text()) for file in sorted(folder.glob("*/report.json"))]
     return code, (folder / "a/log").read_text(), reports
@@ -147,7 +150,7 @@ for _ in DataLoader(rows, 4, sampler=DistributedSampler(rows)):
     assert "the ranks number their labels differently" in output
 
 
-SLEEPS = "Path('../lost').write_text('b is silent'); time.sleep(300)"
+SLEEPS = "Path('../alone').write_text('b is silent'); time.sleep(300)"
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ MOVED = {
     "thinwire.run.compare_script": "thinwire.run._simulated.compare_script",
     "thinwire.run.devices": "thinwire._base.devices",
     "thinwire.run.example": "thinwire.run._tasks.example",
-    "thinwire.run.failure": "thinwire.run._unedited.failure",
+    "thinwire.run.failure": "thinwire.run._unedited._mailbox",
     "thinwire.run.folders": "thinwire._base.folders",
     "thinwire.run.foresee": "thinwire.run._tasks.foresee",
     "thinwire.run.forks": "thinwire._base.forks",

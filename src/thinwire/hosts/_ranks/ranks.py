@@ -26,27 +26,8 @@ from thinwire.hosts._channel import EndedError, StoppedError
 from thinwire.hosts._messages import MAX_PROCESSES, Ready, Start
 from thinwire.hosts._ranks.tunnel import LOOPBACK
 from thinwire.run._unedited._disk import full_disk
-from thinwire.run._unedited.failure import (
-    ERROR_FILE,
-    GO_ON_FILE,
-    LOG_FILE,
-    LOST_FILE,
-    SAVING_FILE,
-    STARTED_FILE,
-    STOP_FILE,
-    TIME_TO_SAVE,
-    answer_file,
-    leave,
-    read_failure,
-    reserve,
-    tell_lost_host,
-)
-from thinwire.run._unedited.restart import (
-    EQUAL_BATCHES,
-    TRIAL_FILE,
-    discard_record,
-    remove_empty_folder,
-)
+from thinwire.run._unedited._mailbox import TIME_TO_SAVE, Failure, Mailbox
+from thinwire.run._unedited.restart import discard_record, remove_empty_folder
 from thinwire.wire._address import host_id
 from thinwire.wire._place import TLS
 from thinwire.wire.keys import TOKEN, TOKEN_FILE, Keys
@@ -161,7 +142,7 @@ class Placement:
         """The whole environment of a rank."""
         start, run = self.start, self.keys.sign("run")[:16]
         processes, size = start.processes[start.host], sum(start.processes)
-        rank = sum(start.processes[: start.host]) + local_rank
+        rank = _ranks_of(start, start.host)[local_rank]
         defaults, hosts = dict(DEFAULTS), zip(start.machines, start.processes, strict=True)
         sharing = sum(count for machine, count in hosts if machine == start.machines[start.host])
         if sharing > 1:
@@ -202,18 +183,22 @@ class Placement:
 
 
 class Ranks:
-    """Starts the ranks in a `with`, whose end leaves none of them and nothing that they started."""
+    """Starts the ranks in a `with`, whose end leaves none of them and nothing that they started.
+
+    Attributes:
+        mailbox: What these ranks and the launcher tell each other, inside the `with`.
+    """
 
     def __init__(self, placement: Placement):
         self._placement = placement
         self._trees: list[ProcessTree] = []
-        self._first_rank = sum(placement.start.processes[: placement.start.host])
+        self._numbers = _ranks_of(placement.start, placement.start.host)
         self._is_stopped = False
 
     def __enter__(self) -> Self:
         placement, start = self._placement, self._placement.start
         try:
-            self._make_files()
+            self._open_mailbox()
         except OSError as error:
             reason = full_disk([]) or error
             raise EndedError(
@@ -222,45 +207,32 @@ class Ranks:
             ) from None
         command = [*RANK, *placement.command]
         try:
-            for index in range(start.processes[start.host]):
-                variables = placement.variables(index) | {
-                    ERROR_FILE: str(self._error_file(index)),
-                    STARTED_FILE: str(self._started),
-                    LOST_FILE: str(self._lost),
-                    GO_ON_FILE: str(self._go_on) if start.goes_on else "",
-                    STOP_FILE: str(self._stop),
-                    SAVING_FILE: str(self._saving),
-                    LOG_FILE: log.path(),
-                    TRIAL_FILE: "" if start.restart_reason else str(self._trial),
-                    EQUAL_BATCHES: "1" if start.restart_reason else "",
-                }
+            for index, rank in enumerate(self._numbers):
+                variables = placement.variables(index) | self.mailbox.variables(rank)
                 self._trees.append(ProcessTree(command, env=variables, cwd=placement.folder))
         except BaseException:
             self._kill()
             raise
         return self
 
-    def _make_files(self) -> None:
-        self._errors = Scratch()
-        self._started = self._errors.path / "started"
-        self._lost = self._errors.path / "lost"
-        self._go_on = self._errors.path / "go-on"
-        self._trial = self._errors.path / "trial"
-        self._stop = self._errors.path / "stop"
-        self._saving = self._errors.path / "saving"
+    def _open_mailbox(self) -> None:
         start = self._placement.start
-        error_files = map(self._error_file, range(start.processes[start.host]))
+        self._scratch = Scratch()
+        self.mailbox = mailbox = Mailbox(
+            str(self._scratch.path), None, log.path(), start.goes_on, bool(start.restart_reason)
+        )
+        self._errors = [mailbox.error(rank) for rank in self._numbers]
         try:
-            for file in (self._lost, self._stop, *error_files):
-                reserve(file)
+            for file in (mailbox.alone, mailbox.stop, *self._errors):
+                file.reserve()
         except OSError:
-            self._errors.remove()
+            self._scratch.remove()
             raise
 
     def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
         try:
             if signal_behind(error) is None:
-                failed = [x for i, x in enumerate(self._trees) if self._error_file(i).exists()]
+                failed = [x for i, x in enumerate(self._trees) if self._errors[i].exists()]
                 self._await(lambda: not (failed and failed[0].is_busy), _LAST_WORDS)
             self.stop(error)
             self._await(lambda: not self._are_busy, TIME_TO_SAVE + _ANSWER)
@@ -274,10 +246,9 @@ class Ranks:
         self._is_stopped = True
         number = signal_behind(error)
         if number is not None:
-            leave(self._stop, number.name)
-        ranks = range(self._first_rank, self._first_rank + len(self._trees))
-        answers = [answer_file(self._stop, rank) for rank in ranks]
-        if number is not None and self.have_trained:
+            self.mailbox.stop.write(number.name)
+        answers = [self.mailbox.ready(rank) for rank in self._numbers]
+        if number is not None and self.mailbox.started.exists():
             say(f"stopping: the script has {TIME_TO_SAVE:g} s to save. Ctrl-C ends it at once")
             self._await(lambda: all(file.exists() for file in answers), _ANSWER)
         for tree, answer in zip(self._trees, answers, strict=True):
@@ -292,8 +263,8 @@ class Ranks:
         with handling(dict.fromkeys(ENDINGS, signal.SIG_IGN)):
             while self._are_busy:
                 waited = time.monotonic() - began
-                is_saving = self._saving.exists() and self._trees[0].is_busy and waited < _SAVING
-                if not is_saving and (condition() or waited > seconds):
+                is_saving = self.mailbox.saving.exists() and self._trees[0].is_busy
+                if not (is_saving and waited < _SAVING) and (condition() or waited > seconds):
                     return
                 time.sleep(0.02)
 
@@ -304,8 +275,8 @@ class Ranks:
     def _kill(self) -> None:
         for tree in self._trees:
             tree.kill()
-        remove_empty_folder(self._trial)
-        self._errors.remove()
+        remove_empty_folder(self.mailbox)
+        self._scratch.remove()
         remove_abandoned()  # the folders of ranks that were killed
 
     def end_for_restart(self) -> None:
@@ -313,17 +284,7 @@ class Ranks:
         checkpoint, from which the next attempt would resume."""
         for tree in self._trees:
             tree.kill()
-        discard_record(self._trial)
-
-    @property
-    def is_on_trial(self) -> bool:
-        """Whether unequal batches are being tried, so that a failure calls for a restart."""
-        return self._trial.exists()
-
-    @property
-    def is_restarted(self) -> bool:
-        """Whether this is the second attempt, with equal batches."""
-        return bool(self._placement.start.restart_reason)
+        discard_record(self.mailbox)
 
     @property
     def done(self) -> bool:
@@ -331,35 +292,24 @@ class Ranks:
         return all(tree.process.poll() == 0 for tree in self._trees)
 
     @property
-    def have_trained(self) -> bool:
-        """Whether the training has begun, so that there is work to lose."""
-        return self._started.exists()
-
-    @property
     def first_runs(self) -> bool:
         """Whether this host's first rank has neither ended nor failed."""
-        return self._trees[0].process.poll() is None and not self._error_file(0).exists()
+        return self._trees[0].process.poll() is None and not self._errors[0].exists()
 
     @property
     def can_go_on(self) -> bool:
         """Whether the training could go on without a joiner. Only the first host knows."""
-        return self._go_on.exists() and self.first_runs
+        return self.mailbox.go_on.exists() and self.first_runs
 
-    def go_on_without(self, host: int, reason: str) -> None:
+    def go_on_without(self, host: int, failure: Failure) -> None:
         """Have the ranks go on without those of a lost joiner."""
         start = self._placement.start
-        first = sum(start.processes[:host])
-        ranks = range(first, first + start.processes[host])
-        tell_lost_host(self._go_on, start.names[host], ranks, reason)
-
-    def tell_loss(self, reason: str) -> None:
-        """Let the ranks know that another host is gone."""
-        leave(self._lost, reason)
+        self.mailbox.tell_lost_host(start.names[host], _ranks_of(start, host), failure)
 
     def outlasts_loss(self) -> bool:
         """Wait for this host's first rank, which saves if it can't go on. Whether it ended well."""
         while (code := self._trees[0].wait(0.1)) is None:
-            if self._error_file(0).exists():  # an error of the script's own may leave it hanging
+            if self._errors[0].exists():  # an error of the script's own may leave it hanging
                 self._trees[0].wait(_SAVING)
                 return False
         if code == 0:
@@ -367,19 +317,20 @@ class Ranks:
                 tree.wait(_LAST_WORDS)
         return code == 0
 
-    def failure(self) -> tuple[str, int] | None:
-        """What has gone wrong, and the exit code for it; None while nothing has."""
+    def failure(self) -> Failure | None:
+        """What has gone wrong among these ranks; None while nothing has."""
         start = self._placement.start
-        for index, tree in enumerate(self._trees):
-            code, file = tree.process.poll(), self._error_file(index)
-            rank = f"rank {self._first_rank + index} on {start.names[start.host]}"
-            if failure := read_failure(file):
-                return f"{rank} failed: {failure[0]}", failure[1]
+        for number, tree in zip(self._numbers, self._trees, strict=True):
+            code = tree.process.poll()  # first, or a rank could report and end in between
+            rank = f"rank {number} on {start.names[start.host]}"
+            if failure := self.mailbox.failure(number):
+                return failure._replace(message=f"{rank} failed: {failure.message}")
             if code:
                 text = f"{rank} {describe_exit(code)}{memory_hint(code)}"
                 disk = full_disk([self._placement.folder])
-                return f"{text}. {disk}" if disk else text, code if 0 < code < 126 else 1
+                return Failure(f"{text}. {disk}" if disk else text, code if 0 < code < 126 else 1)
         return None
 
-    def _error_file(self, index: int) -> Path:
-        return self._errors.path / str(index)
+
+def _ranks_of(start: Start, host: int) -> range:
+    return range(sum(start.processes[:host]), sum(start.processes[: host + 1]))

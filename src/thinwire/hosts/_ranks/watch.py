@@ -17,6 +17,7 @@ from thinwire.hosts._channel import Channel, EndedError, LeftError
 from thinwire.hosts._files.listing import counted
 from thinwire.hosts._messages import Again, Alive, Done, Note, Start
 from thinwire.hosts._ranks.ranks import Ranks, TerminatedError, signal_behind
+from thinwire.run._unedited._mailbox import Failure
 
 NOTICE = 10.0
 """Seconds of silence after which the user is told."""
@@ -100,6 +101,7 @@ class Watch:
         say: Callable[[str], None],
     ):
         self._ranks, self._channels, self._is_first = ranks, list(channels), is_first
+        self._mailbox = ranks.mailbox
         self._hosts = {channel: host for host, channel in enumerate(channels, start=1)}
         self._silence, self._say = silence, say
         self._running = list(channels)
@@ -132,7 +134,7 @@ class Watch:
             self._watch()
         except EndedError as error:
             is_own = error is self._own_failure
-            has_work = self._is_first and self._hosts and self._ranks.have_trained
+            has_work = self._is_first and self._hosts and self._mailbox.started.exists()
             # Another rank of this host may notice a lost joiner before this launcher does.
             if not has_work or (is_own and not self._ranks.first_runs):
                 raise
@@ -142,18 +144,18 @@ class Watch:
 
     def _go_on_alone(self, loss: EndedError) -> None:
         """Only the ranks know whether they still need the others. If so, they save and fail."""
-        self._ranks.tell_loss(str(loss))
+        self._mailbox.alone.write(str(loss))
         log.said(str(loss))
         for channel in self._channels:
             channel.end(str(loss))
         self._say(f"{loss}\nthis machine finishes alone if the training is over, or else saves")
         if not self._ranks.outlasts_loss():
-            _, loss.exit_code = self._ranks.failure() or ("", 1)
+            loss.exit_code = (self._ranks.failure() or Failure("")).exit_code
             raise loss
 
     def _go_on_without(self, channel: Channel, reason: str) -> None:
         """Rank 0 says so on this host, since it knows which samples are left out."""
-        self._ranks.go_on_without(self._hosts[channel], reason)
+        self._ranks.go_on_without(self._hosts[channel], Failure(reason))
         log.said(reason)
         self._running.remove(channel)
         self._channels.remove(channel)
@@ -195,16 +197,16 @@ class Watch:
     def _check_ranks(self) -> None:
         if self._restart is not None or self._has_asked or not (failure := self._ranks.failure()):
             return
-        if self._ranks.is_on_trial and self._may_restart:
-            again = Again(reason=failure[0].replace(" failed: ", ": ", 1))
+        if self._mailbox.trial.exists() and self._may_restart:
+            again = Again(reason=failure.message.replace(" failed: ", ": ", 1))
             if self._is_first:
                 self._restart = again
             else:
                 self._channels[0].send(again)
                 self._has_asked = True
             return
-        error = self._own_failure = EndedError(failure[0])
-        error.exit_code = failure[1]
+        error = self._own_failure = EndedError(failure.message)
+        error.exit_code = failure.exit_code
         raise error
 
     @property
@@ -220,7 +222,7 @@ class Watch:
                 self._restart = message
                 return
             # A request may cross the answer to another host's.
-            elif isinstance(message, Again) and self._is_first and not self._ranks.is_restarted:
+            elif isinstance(message, Again) and self._is_first and not self._mailbox.is_restarted:
                 if not self._may_restart:
                     raise EndedError(printable(message.reason))
                 self._restart = self._restart or Again(reason=printable(message.reason))

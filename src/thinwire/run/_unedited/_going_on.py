@@ -1,8 +1,7 @@
 """Lets a script's training go on without a lost joiner, and says what that has cost.
 
-Rank 0 learns of a loss when a connection ends, or from its launcher, which also notices silence and
-knows the reason. `wire/_lost.py` then makes all survivors agree. The launcher reads from a file
-whether the training could go on, and otherwise ends the run as `_rescue.py` describes.
+Rank 0 learns of a lost host when a connection ends, or from its launcher, which also notices
+silence and knows the reason. `wire/_lost.py` then makes all survivors agree.
 """
 
 from __future__ import annotations
@@ -14,7 +13,6 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -39,11 +37,9 @@ from thinwire.loop.interface import (
 from thinwire.methods import SSGD, Auto, load_method
 from thinwire.methods._going_on import goes_on
 from thinwire.report.words import join_words
+from thinwire.run._unedited._mailbox import File, Job, Mailbox
 from thinwire.run._unedited._rescue import Rescue
-from thinwire.run._unedited.failure import GO_ON_FILE, read_lost_hosts
 from thinwire.wire._lost import Decider, allow_losses
-
-_TURN = 0.1
 
 _REASON_WAIT = 3.0
 """Seconds for which the line waits for the launcher's reason, which says more than a closed
@@ -77,6 +73,7 @@ class GoingOn:
     """One rank's part. It does nothing unless `run --hosts` and the method allow losses.
 
     Args:
+        mailbox: leads to the launcher.
         method: the name that `--method` gives, or "auto".
         rescue: keeps the weights where the script can't go on after all.
         is_stopping: whether the run is being stopped, so that an ending joiner isn't lost.
@@ -85,11 +82,14 @@ class GoingOn:
         unequal: gives a lost rank's samples to the others; None with equal batches.
     """
 
-    def __init__(self, method: str, rescue: Rescue, is_stopping: Callable[[], bool]):
+    def __init__(
+        self, mailbox: Mailbox, method: str, rescue: Rescue, is_stopping: Callable[[], bool]
+    ):
         self.unequal: UnequalBatches | None = None
+        self._mailbox = mailbox
         self._rescue = rescue
         self._is_stopping = is_stopping
-        self._file: Path | None = None  # on rank 0, while it decides
+        self._file: File | None = None  # `go_on` on rank 0, while it decides
         self._decider = Decider(self._may_go_on, self._on_loss)
         self._left_out = LeftOut()
         self._losses: list[_Loss] = []
@@ -100,13 +100,12 @@ class GoingOn:
         self._has_estimated = self._has_told_of_estimates = False
         self._telling = threading.Lock()
         self._pid = os.getpid()
-        name = os.environ.get(GO_ON_FILE)
-        if not name or not goes_on(load_method(method)):
+        if not mailbox.may_go_on or not goes_on(load_method(method)):
             return
         allow_losses(self._decider)
         patch_everywhere("torch.distributed", ("all_gather_object", "gather_object"), _gather)
         if rank() == 0:
-            self._file = Path(name)
+            self._file = mailbox.go_on
             estimates.on_estimate.append(lambda: setattr(self, "_has_estimated", True))
 
     def before_forward(
@@ -132,7 +131,7 @@ class GoingOn:
         self._last_row = row
         if not self._is_watching:
             self._is_watching = True
-            threading.Thread(target=self._watch, daemon=True).start()
+            self._mailbox.watch(self._look)
 
     def close(self) -> str:
         """The script has ended. Returns what its summary must repeat, and records that."""
@@ -142,8 +141,8 @@ class GoingOn:
             if (file := self._file) is None or not self._is_watching:
                 return ""
             with contextlib.suppress(OSError):
-                file.unlink()
-            self._read_launcher(file)
+                file.remove()
+            self._read_launcher()
             self._file = None
             self._tell(is_late=True)
         if not self._losses:
@@ -189,24 +188,31 @@ class GoingOn:
             f"{_left_out_words(count)} so far, and its share of each further step is too"
         )
 
-    # The thread.
+    # Called by the mailbox.
 
-    def _watch(self) -> None:
-        could_go_on = False
-        while True:
-            with self._telling:
-                if (file := self._file) is None:
-                    return
-                if self._may_go_on() != could_go_on:
-                    with contextlib.suppress(OSError):
-                        file.unlink() if could_go_on else file.touch()
-                        could_go_on = not could_go_on
-                self._read_launcher(file)
-                self._tell(is_late=False)
-            time.sleep(_TURN)
+    def _look(self) -> Job | None:
+        if (file := self._file) is None:
+            return None
+        has_news = self._may_go_on() != file.exists() or self._mailbox.has_lost_hosts()
+        has_lines = self._has_estimated != self._has_told_of_estimates or not self._are_told
+        return self._update if has_news or has_lines else None
 
-    def _read_launcher(self, file: Path) -> None:
-        for name, ranks, reason in read_lost_hosts(file):
+    def _update(self) -> None:
+        with self._telling:
+            if (file := self._file) is None:
+                return
+            with contextlib.suppress(OSError):
+                file.write() if self._may_go_on() else file.remove()
+            self._read_launcher()
+            self._tell(is_late=False)
+
+    @property
+    def _are_told(self) -> bool:
+        return all(loss.is_told for loss in self._losses)
+
+    def _read_launcher(self) -> None:
+        for name, ranks, failure in self._mailbox.take_lost_hosts():
+            reason = failure.message
             if not self._decider.lose(ranks, reason):
                 self._rescue.give_up(reason)
             for loss in self._losses:
@@ -222,8 +228,7 @@ class GoingOn:
                 if self._journal is not None:
                     who = loss.name or f"rank {loss.ranks[0]}"
                     self._journal.mark(f"{who} lost", time.monotonic() - loss.time)
-        are_told = all(loss.is_told for loss in self._losses)
-        if self._has_estimated and are_told and not self._has_told_of_estimates:
+        if self._has_estimated and self._are_told and not self._has_told_of_estimates:
             self._has_told_of_estimates = True
             tell(_ESTIMATES)
 

@@ -15,7 +15,7 @@ import threading
 import time
 import traceback
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn
@@ -35,7 +35,7 @@ from thinwire.errors import (
 from thinwire.loop import rank
 from thinwire.loop.interface import ddp_in, open_hooks, running, watch_losses
 from thinwire.run._unedited._disk import full_disk_behind
-from thinwire.run._unedited.failure import LOST_FILE, SAVING_FILE, STARTED_FILE, tell_launcher
+from thinwire.run._unedited._mailbox import TURN, Job, Mailbox
 
 _WAITING = (
     "thinwire.wire.",
@@ -50,12 +50,10 @@ _WAITING = (
 _MEETING = ("thinwire.wire.rendezvous", "thinwire.wire.store", "thinwire.run._unedited._starting")
 """Those in which it still waits for a lost rank after the run has gone on without that."""
 
-_TURN = 0.5
-
-_WAITING_TURNS = 10
+_WAITING_TURNS = round(5 / TURN)
 """Turns in a row in those modules, after which the script is taken to wait for the lost rank."""
 
-_STILL_TURNS = 600
+_STILL_TURNS = round(300 / TURN)
 """The same for standing at any one line. NCCL's waits show wherever a result is read."""
 
 _LOSS = "the script can't go on without the lost rank"
@@ -69,15 +67,16 @@ class Rescue:
     """Keeps a rank of the first host from losing its work. Elsewhere it does nothing.
 
     Args:
+        mailbox: Leads to the launcher.
         before_exit: Called before a process ends whose script can't be woken from its wait.
 
     Attributes:
         outlived: Whether the script has ended well, and the method has then missed a rank.
     """
 
-    def __init__(self, before_exit: Callable[[], None]):
-        is_first_host = os.environ.get("GROUP_RANK") == "0"
-        self._lost_file = os.environ.get(LOST_FILE, "") if is_first_host else ""
+    def __init__(self, mailbox: Mailbox, before_exit: Callable[[], None]):
+        self._mailbox = mailbox
+        self._is_first_host = bool(mailbox.folder) and os.environ.get("GROUP_RANK") == "0"
         self._before_exit = before_exit
         self._folder = Path.cwd()
         self._models: list[weakref.ref[nn.Module]] = []
@@ -90,13 +89,14 @@ class Rescue:
         self._saving = threading.Lock()
         self._advice: list[str] = []
         self._has_saved = False
+        self._stack: list[tuple[FrameType, int]] = []
+        self._num_waiting = 0
+        self._num_still = 0
 
     def on_start(self, model: nn.Module | None) -> None:
         """A method has begun to train this model. None is a split model, which no rank holds."""
-        if started := os.environ.get(STARTED_FILE):
-            with contextlib.suppress(OSError):
-                Path(started).touch()
-        if not self._lost_file:
+        self._mailbox.started.write()
+        if not self._is_first_host:
             return
         if model is not None:
             ddp = ddp_in(model)
@@ -106,7 +106,7 @@ class Rescue:
             self._watching = True
             watch_losses(self._on_backward)
             script = threading.get_ident()
-            threading.Thread(target=self._watch, args=[script], daemon=True).start()
+            self._mailbox.watch(lambda: self._look(script))
 
     def on_going_on(self, reason: str) -> None:
         """The run goes on without a joiner. Any later failure may follow from that."""
@@ -163,43 +163,38 @@ class Rescue:
         if self._reason and (open_hooks or running):  # the round's end may be minutes away
             raise _LostError(self._reason)
 
-    def _watch(self, script: int) -> None:
+    def _look(self, script: int) -> Job | None:
         """A host that sleeps closes no connection, and nothing wakes a wait of gloo or NCCL. So
-        this thread looks where the script stands, and ends the process in its place."""
-        meeting = 0
-        while not self._has_given_up():
-            meeting = meeting + 1 if self._outlived_loss and _meets(script) else 0
-            if meeting >= _WAITING_TURNS:
-                self.exit()
-            time.sleep(_TURN)
-        waiting = still = 0
-        before = None
-        while (frame := sys._current_frames().get(script)) is not None:
-            stack = list(traceback.walk_stack(frame))[::-1]
-            waiting = waiting + 1 if _waits([frame for frame, _ in stack]) else 0
-            still = still + 1 if stack == before else 0
-            before = stack
-            is_training = bool(open_hooks or running)
-            if waiting >= _WAITING_TURNS or (still >= _STILL_TURNS and is_training):
-                self.exit()
-            if still == _STILL_TURNS:  # it may as well be a long upload, so the script goes on
-                self.save()
-                self.advise()
-            time.sleep(_TURN)
+        this looks where the script's thread stands, and ends the process in its place."""
+        if not self._reason and (reason := self._mailbox.alone.read()):
+            self._reason = reason
+        if not self._reason:
+            meets = self._outlived_loss and _meets(script)
+            self._num_waiting = self._num_waiting + 1 if meets else 0
+            return self.exit if self._num_waiting >= _WAITING_TURNS else None
+        if (frame := sys._current_frames().get(script)) is None:
+            return None
+        stack = list(traceback.walk_stack(frame))[::-1]
+        self._num_waiting = self._num_waiting + 1 if _waits([frame for frame, _ in stack]) else 0
+        self._num_still = self._num_still + 1 if stack == self._stack else 0
+        self._stack = stack
+        is_stuck = self._num_still >= _STILL_TURNS and (open_hooks or running)
+        if is_stuck or self._num_waiting >= _WAITING_TURNS:
+            return self.exit
+        # After the training it may as well be a long upload, so the script goes on.
+        return self._save_and_advise if self._num_still == _STILL_TURNS else None
 
-    def _has_given_up(self) -> bool:
-        with contextlib.suppress(OSError):
-            self._reason = self._reason or Path(self._lost_file).read_text("utf-8", "replace")
-        return bool(self._reason)
+    def _save_and_advise(self) -> None:
+        self.save()
+        self.advise()
 
     def exit(self) -> NoReturn:
         """End the process from another thread than the script's, which waits in vain."""
         try:
             if not self._script_ended:
-                self.save()
-                self.advise()
+                self._save_and_advise()
                 again = f"the script waits for all ranks, but {self._outlived_loss}"
-                tell_launcher(_LostError(self._reason or again))
+                self._mailbox.tell_error(_LostError(self._reason or again))
             self._before_exit()
             sys.stdout.flush()
         finally:
@@ -213,22 +208,14 @@ class Rescue:
             self._has_saved = True
             models = self.models()
             name = time.strftime("rescued-%Y%m%d-%H%M%S")
-            with _keeping_launcher_waiting():
+            self._mailbox.saving.write()
+            try:
                 for number, model in enumerate(models, start=1):
                     path = self._folder / (f"{name}-{number}" if len(models) > 1 else name)
                     self._advice.append(save_weights(model, path, why))
-
-
-@contextlib.contextmanager
-def _keeping_launcher_waiting() -> Iterator[None]:
-    name = os.environ.get(SAVING_FILE, "")
-    with contextlib.suppress(OSError):
-        open(name, "wb").close()
-    try:
-        yield
-    finally:
-        with contextlib.suppress(OSError):
-            os.unlink(name)
+            finally:
+                with contextlib.suppress(OSError):
+                    self._mailbox.saving.remove()
 
 
 def _waits(frames: Sequence[FrameType]) -> bool:

@@ -2,18 +2,16 @@
 
 The script gets the signal and its time to save, as under torchrun. If it doesn't save, rank 0
 rescues the weights. No handler is installed here, since scripts and frameworks look for one and
-call it. Instead the launcher announces the signal in a file, and a thread answers.
+call it. Instead the launcher announces the signal in the mailbox, and the rank answers.
 """
 
 from __future__ import annotations
 
 import contextlib
-import os
 import signal
 import threading
 import time
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 from torch import nn
@@ -21,10 +19,8 @@ from torch import nn
 from thinwire._base.system.signals import CAN_INTERRUPT, TERMINATE
 from thinwire.loop import rank
 from thinwire.loop.interface import items_in, watch_writes
+from thinwire.run._unedited._mailbox import TIME_TO_SAVE, Job, Mailbox
 from thinwire.run._unedited._rescue import Rescue
-from thinwire.run._unedited.failure import STOP_FILE, TIME_TO_SAVE, answer_file
-
-_TURN = 0.1
 
 _LINGER = 5.0
 """Seconds for the method's end. Until then a slower rank can finish its step and save. But a rank
@@ -37,30 +33,31 @@ class Stopping:
     """Follows a stop. It does nothing under another launcher than that of `run --hosts`.
 
     Args:
+        mailbox: Leads to the launcher.
         rescue: Saves the weights.
     """
 
-    def __init__(self, rescue: Rescue):
-        name = os.environ.get(STOP_FILE)
-        self._file = Path(name) if name else None
+    def __init__(self, mailbox: Mailbox, rescue: Rescue):
+        self._mailbox = mailbox
         self._rescue = rescue
         self._watching = False
+        self._has_noticed = False
         self._models: list[nn.Module] = []
         self._has_saved = False
 
     @property
     def is_asked(self) -> bool:
         """Whether the launcher has announced the signal."""
-        return self._file is not None and self._file.exists()
+        return self._mailbox.stop.exists()
 
     def on_start(self) -> None:
         """A method has begun to train, so there is work to lose."""
-        if self._file is None or self._watching:
+        if not self._mailbox.folder or self._watching:
             return
         self._watching = True
         if rank() == 0:
             watch_writes(self._on_write)
-        threading.Thread(target=self._watch, args=[self._file], daemon=True).start()
+        self._mailbox.watch(self._look)
 
     def keep_work(self, _: BaseException | None = None) -> None:
         """If the run is being stopped and the script hasn't saved, rescue the weights. Blocks."""
@@ -78,7 +75,7 @@ class Stopping:
 
     def after_error(self) -> None:
         """The script has ended by an exception, such as KeyboardInterrupt. Blocks."""
-        if self._file is not None:
+        if self._mailbox.folder:
             # The launcher's Ctrl-C may come just after another rank's end, with no script to stop.
             signal.signal(signal.SIGINT, signal.SIG_IGN)
         self.keep_work()
@@ -92,17 +89,18 @@ class Stopping:
             # Half is enough, since a file may leave out tied weights.
             self._has_saved = 2 * written >= sum(x.numel() for x in params if x.requires_grad)
 
-    def _watch(self, file: Path) -> None:
-        while not self.is_asked:
-            time.sleep(_TURN)
+    def _look(self) -> Job | None:
+        return self._follow_stop if self.is_asked and not self._has_noticed else None
+
+    def _follow_stop(self) -> None:
+        self._has_noticed = True
         self._models = self._rescue.models()  # or they may be gone when the script has returned
-        with contextlib.suppress(OSError):
-            is_interrupt = file.read_text("utf-8") == signal.SIGINT.name
-            if not is_interrupt and signal.getsignal(TERMINATE) is signal.SIG_DFL:
-                self._save_beside_script()  # the signal will end this process at once
-            answer_file(file, rank()).touch()
-            if is_interrupt and not CAN_INTERRUPT:
-                signal.raise_signal(signal.SIGINT)
+        is_interrupt = self._mailbox.stop.read() == signal.SIGINT.name
+        if not is_interrupt and signal.getsignal(TERMINATE) is signal.SIG_DFL:
+            self._save_beside_script()  # the signal will end this process at once
+        self._mailbox.ready(self._mailbox.rank).write()
+        if is_interrupt and not CAN_INTERRUPT:
+            signal.raise_signal(signal.SIGINT)
         time.sleep(TIME_TO_SAVE)
         self._save_beside_script()  # it ignores the signal, or waits where no handler can run
 

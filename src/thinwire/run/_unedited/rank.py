@@ -14,7 +14,6 @@ import shlex
 import sys
 import traceback
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any, NoReturn
 
 import msgspec
@@ -49,6 +48,7 @@ from thinwire.methods.table import python_arguments
 from thinwire.run._unedited._frameworks import allow_any_device, place_frameworks
 from thinwire.run._unedited._going_on import GoingOn
 from thinwire.run._unedited._imposed import impose
+from thinwire.run._unedited._mailbox import Mailbox
 from thinwire.run._unedited._report import RunReport
 from thinwire.run._unedited._rescue import Rescue
 from thinwire.run._unedited._starting import Start
@@ -61,8 +61,7 @@ from thinwire.run._unedited.children import (
     refuse_group,
     this_program,
 )
-from thinwire.run._unedited.failure import attach_log, launcher_will_print, tell_launcher
-from thinwire.run._unedited.restart import EQUAL_BATCHES, TRIAL_FILE, Restart
+from thinwire.run._unedited.restart import Restart
 from thinwire.run.program import Program
 from thinwire.run.settings import MethodSpec
 from thinwire.split.unedited import (
@@ -180,6 +179,7 @@ def run_with_method(program: Program, method: str | None, **options: Any) -> int
         except SystemExit as end:
             if end.code:
                 raise
+        # `finish` waits for all ranks. So a stopped run saves before it, and limits that wait.
         watch.stopping.after_script()
         if not watch.stopping.is_asked:
             watch.check_batches()
@@ -188,15 +188,22 @@ def run_with_method(program: Program, method: str | None, **options: Any) -> int
         watch.check_end()
         report.trained = watch.started and not watch.rescue.outlived
     except BaseException as error:
+        # 1. From here on, the launcher's Ctrl-C must not interrupt a save.
         watch.stopping.after_error()
+        # 2. A restart doesn't return, and must find nothing rescued and no connection closed.
         watch.explain_by_batches(error)
+        # 3. The notes decide whether the launcher's line can stand for the whole error.
         suggest_split(error)
         _suggest_share(error)
+        # 4. Save before the launcher is told, since it then ends the ranks of all hosts.
         save_splits(error)
         watch.rescue.save_after(error)
-        is_told = launcher_will_print(error)
-        tell_launcher(error)
+        # 5. Tell it before any connection closes, or it may blame a rank that fails of that.
+        is_told = watch.mailbox.will_print(error)
+        watch.mailbox.tell_error(error)
+        # 6. This save comes late, since a full disk must be told before it fails other ranks too.
         watch.rescue.save_elsewhere(error)
+        # 7. Only now do the other ranks learn of the error, and stop waiting.
         end_splits(error)
         close_hooks(error)
         end_loops(list(running), error)
@@ -238,6 +245,7 @@ class _Watch:
 
     Attributes:
         started: whether the method has begun in this process.
+        mailbox: leads to the launcher of `run --hosts`.
         rescue: keeps this rank's work when a joiner is lost.
         stopping: keeps it when the run is stopped.
     """
@@ -250,13 +258,16 @@ class _Watch:
         handover: Handover,
         is_child: bool = False,
     ):
-        attach_log()
+        self.mailbox = mailbox = Mailbox.of_rank()
+        if mailbox.log_file:
+            log.attach(mailbox.log_file, f"rank {mailbox.rank}")
+            log.hide_answers()
         self._program, self._request, self._handover = program, request, handover
         self._spec = MethodSpec.parse(request.method or "auto")
         self.started, self._steps, self._pid = False, 0, os.getpid()
         self._updates = 0
-        self.rescue = Rescue(report.close)
-        self.stopping = Stopping(self.rescue)
+        self.rescue = Rescue(mailbox, report.close)
+        self.stopping = Stopping(mailbox, self.rescue)
         self._start = Start(program.arguments, request.quiet)
         self._counting = register_optimizer_step_pre_hook(self._on_step)
         # Not by an audit hook, which can't be removed and would slow down every step.
@@ -270,12 +281,12 @@ class _Watch:
             substitute(f"torch.multiprocessing.{name}", self._refuse_spawn)
         keep_launchers_here()
         parts = None if request.parts is None else parse_rank_parts(request.parts)
-        if os.environ.get(EQUAL_BATCHES) == "1":
+        if mailbox.is_restarted:
             parts = "equal"
         self._restart = None
-        if file := os.environ.get(TRIAL_FILE):
+        if mailbox.folder and not mailbox.is_restarted:
             folder = report.folder if rank() == 0 else None
-            self._restart = Restart(Path(file), folder, report.is_new)
+            self._restart = Restart(mailbox, folder, report.is_new)
         self._unequal = None
         is_split = self._spec.name == SPLIT
         if is_split:
@@ -283,7 +294,9 @@ class _Watch:
             set_launch(Launch(on_start=self.on_start))
         else:
             place_frameworks()
-            going_on = GoingOn(self._spec.name, self.rescue, lambda: self.stopping.is_asked)
+            going_on = GoingOn(
+                mailbox, self._spec.name, self.rescue, lambda: self.stopping.is_asked
+            )
             self._unequal = impose(self._spec, self.on_start, parts, going_on.before_forward)
             going_on.unequal = self._unequal
             report.last_warning = going_on.close

@@ -12,17 +12,10 @@ from typing import NoReturn
 import msgspec
 
 from thinwire._base import log
-from thinwire._base.files import write_whole
 from thinwire._base.log.quoting import traceback_of
 from thinwire._base.observing import one_line
 from thinwire.errors import PeerDiedError, ThinwireError, WorkerFailedError
-from thinwire.run._unedited.failure import ERROR_FILE, LOST_FILE, leave
-
-TRIAL_FILE = "THINWIRE_TRIAL_FILE"
-"""Names a file that exists while unequal batches are on trial. It is empty after a restart."""
-
-EQUAL_BATCHES = "THINWIRE_EQUAL_BATCHES"
-"""Is 1 after a restart, and overrules `--parts`."""
+from thinwire.run._unedited._mailbox import TURN, Mailbox
 
 _HEAD_START = 2.0
 """Seconds for which a rank holds back an error that only follows from another rank's."""
@@ -44,34 +37,33 @@ class Restart:
     """A rank's side. See `Restarting` in `loop/launch.py`.
 
     Args:
-        file: the file that `TRIAL_FILE` names.
+        mailbox: leads to the launcher.
         folder: the run folder, on the rank that writes it; otherwise None.
         is_new: whether the run has made that folder.
     """
 
-    def __init__(self, file: Path, folder: str | None, is_new: bool):
-        self._file = file
-        if folder is not None and not _record_file(file).exists():  # or a parent has noted it
+    def __init__(self, mailbox: Mailbox, folder: str | None, is_new: bool):
+        self._mailbox = mailbox
+        if folder is not None and not mailbox.record.exists():  # or a parent has noted it
             path = Path(folder, "record.jsonl")
             record = _Record(str(path), path.stat().st_size if path.exists() else 0, is_new)
-            write_whole(_record_file(file), msgspec.json.encode(record))
+            mailbox.record.write(msgspec.json.encode(record).decode())
 
     def allow(self) -> None:
         """See `Restarting`."""
-        self._file.touch()
+        self._mailbox.trial.write()
 
     def forbid(self) -> None:
         """See `Restarting`."""
-        self._file.unlink(missing_ok=True)
+        self._mailbox.trial.remove()
 
     def request(self, reason: str) -> NoReturn:
         """See `Restarting`. The connections stay open, so that no other rank fails and prints."""
-        self.allow()  # another rank of this host may have ended the trial a moment ago
-        leave(Path(os.environ[ERROR_FILE]), f"1 {reason}"[:2000])
+        self._mailbox.request_restart(reason)
         # The launcher kills this process, unless it has lost a host and can't start again.
-        while not os.path.exists(lost := os.environ[LOST_FILE]):
-            time.sleep(0.1)
-        raise _NoRestartError(Path(lost).read_text("utf-8", "replace"))
+        while not self._mailbox.alone.exists():
+            time.sleep(TURN)
+        raise _NoRestartError(self._mailbox.alone.read())
 
     def request_after(self, error: Exception) -> None:
         """The script has failed in the trial. Only the log gets its traceback. This returns only if
@@ -88,24 +80,20 @@ class Restart:
             self.request(f"{one_line(error)}, at {place}")
 
 
-def discard_record(file: Path) -> None:
+def discard_record(mailbox: Mailbox) -> None:
     """Take what the failed attempt has recorded out of the run folder. Its ranks have ended."""
-    with contextlib.suppress(OSError):
-        record = msgspec.json.decode(_record_file(file).read_bytes(), type=_Record)
+    with contextlib.suppress(OSError, msgspec.DecodeError):
+        record = msgspec.json.decode(mailbox.record.read(), type=_Record)
         if record.size:
             os.truncate(record.path, record.size)
             return
         os.unlink(record.path)
-    remove_empty_folder(file)
+    remove_empty_folder(mailbox)
 
 
-def remove_empty_folder(file: Path) -> None:
+def remove_empty_folder(mailbox: Mailbox) -> None:
     """Remove a new run folder that nothing was written to, as a killed rank can't do itself."""
-    with contextlib.suppress(OSError):
-        record = msgspec.json.decode(_record_file(file).read_bytes(), type=_Record)
+    with contextlib.suppress(OSError, msgspec.DecodeError):
+        record = msgspec.json.decode(mailbox.record.read(), type=_Record)
         if record.is_new:
             os.rmdir(os.path.dirname(record.path))
-
-
-def _record_file(file: Path) -> Path:
-    return file.with_suffix(".record")

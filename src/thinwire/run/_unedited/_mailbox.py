@@ -1,0 +1,251 @@
+"""What a launcher of `run --hosts` and the ranks of its host tell each other.
+
+They use files in one temporary folder, since a file also reaches a Python that the script has
+started, and outlasts a rank that is killed. The launcher's side is in `hosts/_ranks`.
+
+A failure. The rank writes `error`. Its launcher tells that to all hosts, which end their ranks.
+
+A stop (`_stopping.py`). The launcher names the signal in `stop`, waits for each rank's `ready`, and
+sends the signal. If the script then saves no weights, rank 0 rescues them.
+
+A restart (`restart.py`). While `trial` exists, unequal batches are being tried. After a failure in
+that time, the launchers kill all ranks, undo what was added to the run's `record`, and start new
+ranks with a new mailbox.
+
+Going on (`_going_on.py`). `go_on` exists while rank 0 could do without a joiner. The first host's
+launcher then reports each lost joiner by `tell_lost_host`, and rank 0 decides.
+
+A rescue (`_rescue.py`). Without `go_on`, that launcher writes the reason into `alone`, and ends the
+other joiners. If `started` exists, it leaves its own ranks running, and rank 0 saves as soon as its
+script needs another rank. While `saving` exists, the launcher kills no rank.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple
+
+from thinwire._base import log
+from thinwire._base.files import write_whole
+from thinwire._base.observing import one_line
+from thinwire._base.system.files import replace
+from thinwire.errors import InputError, PeerDiedError, ThinwireError, WorkerFailedError
+from thinwire.run._unedited._disk import full_disk_behind
+
+TIME_TO_SAVE = 30.0
+"""Seconds that a script has after a signal, as under torchrun."""
+
+TURN = 0.1
+"""Seconds between two looks of a rank's thread."""
+
+_VARIABLE = "THINWIRE_MAILBOX"
+
+_HEAD_START = 0.5
+"""Seconds that a rank waits first. If its error only follows from another rank's end, the
+launchers learn of that cause meanwhile."""
+
+_MAX_ERROR = 2000
+"""Characters of an error's message."""
+
+_MAX_TEXT = 4096
+"""Bytes of a file."""
+
+Job = Callable[[], None]
+
+
+class Failure(NamedTuple):
+    """Why a rank has ended, and the exit code that the launcher takes over."""
+
+    message: str
+    exit_code: int = 1
+
+
+class File:
+    """One message. Without a path it never exists, and writing it does nothing."""
+
+    def __init__(self, path: Path | None):
+        self._path = path
+
+    def exists(self) -> bool:
+        """Whether it has been written."""
+        return self._path is not None and self._path.exists()
+
+    def read(self) -> str:
+        """Its text, or "" if it hasn't been written."""
+        with contextlib.suppress(OSError):
+            return self._path.read_text("utf-8", "replace") if self._path else ""
+        return ""
+
+    def reserve(self) -> None:
+        """Take room on the disk now, so that `write` works when it is full. Raises an OSError."""
+        if self._path is not None:
+            self._path.with_suffix(".room").write_bytes(b" " * _MAX_TEXT)
+
+    def write(self, text: str = "") -> None:
+        """Make the file appear with its whole text, if the disk allows."""
+        if self._path is None:
+            return
+        data = text.encode(errors="replace")[:_MAX_TEXT]
+        with contextlib.suppress(OSError):
+            if not data:
+                return self._path.touch()
+            try:
+                with self._path.with_suffix(".room").open("r+b") as room:
+                    room.write(data)
+                    room.truncate()
+                replace(self._path.with_suffix(".room"), self._path)
+            except FileNotFoundError:  # no room was reserved, or an earlier text has taken it
+                write_whole(self._path, data)
+
+    def remove(self) -> None:
+        """Take the message back. Raises an OSError."""
+        if self._path is not None:
+            self._path.unlink(missing_ok=True)
+
+
+class Mailbox:
+    """The files that the top of this module explains, and the one thread that polls them in a rank.
+
+    Args:
+        folder: Holds the files. It is empty under any other launcher, which hears and says nothing.
+        rank: The rank of this process; None in the launcher.
+        log_file: The launcher's log.
+        may_go_on: Whether the run may go on without a lost joiner.
+        is_restarted: Whether this is the second attempt, whose equal batches overrule `--parts`.
+    """
+
+    def __init__(
+        self,
+        folder: str = "",
+        rank: int | None = None,
+        log_file: str = "",
+        may_go_on: bool = False,
+        is_restarted: bool = False,
+    ):
+        self.folder = folder
+        self.rank = rank
+        self.log_file = log_file
+        self.may_go_on = may_go_on
+        self.is_restarted = is_restarted
+        # The launcher writes these,
+        self.stop = self._file("stop")
+        self.alone = self._file("alone")
+        # and the ranks these.
+        self.started = self._file("started")
+        self.trial = self._file("trial")
+        self.record = self._file("record")
+        self.go_on = self._file("go-on")
+        self.saving = self._file("saving")
+        self._has_told_error = False
+        self._looks: list[Callable[[], Job | None]] = []
+
+    def variables(self, rank: int) -> dict[str, str]:
+        """The environment in which `of_rank` gives that rank's end of this mailbox."""
+        arguments = [self.folder, rank, self.log_file, self.may_go_on, self.is_restarted]
+        return {_VARIABLE: json.dumps(arguments)}
+
+    @staticmethod
+    def of_rank() -> Mailbox:
+        """The mailbox that this process has got from its launcher, or else one without a folder."""
+        return Mailbox(*json.loads(os.environ.get(_VARIABLE, "[]")))
+
+    def ready(self, rank: int | None) -> File:
+        """Exists when that rank is ready for the signal."""
+        return self._file(f"ready-{rank}")
+
+    def error(self, rank: int | None) -> File:
+        """Exists when that rank has failed."""
+        return self._file(f"error-{rank}")
+
+    def _file(self, name: str) -> File:
+        return File(Path(self.folder, name) if self.folder else None)
+
+    def will_print(self, error: BaseException) -> bool:
+        """Whether this is a refusal, which all ranks raise alike and the launcher prints whole."""
+        is_whole = not hasattr(error, "__notes__") and len(str(error)) <= _MAX_ERROR
+        is_heard = bool(self.folder) and not self._has_told_error
+        return isinstance(error, InputError) and is_whole and is_heard
+
+    def tell_error(self, error: BaseException) -> None:
+        """Report this rank's first error. Call it before the other ranks are told. Blocks."""
+        if not isinstance(error, Exception) or not self.folder or self._has_told_error:
+            return
+        self._has_told_error = True
+        log.failed("the script", error)
+        follows = isinstance(error, PeerDiedError | WorkerFailedError)
+        disk = "" if follows else full_disk_behind(error)
+        if not disk:
+            time.sleep(_HEAD_START)
+        is_own = isinstance(error, ThinwireError)
+        message = (str(error) if is_own else one_line(error))[:_MAX_ERROR]
+        if disk:
+            message = f"{message.rstrip('. ')}. {disk}"
+        self.error(self.rank).write(_encode(Failure(message, error.exit_code if is_own else 1)))
+
+    def request_restart(self, reason: str) -> None:
+        """Report a failure in the trial."""
+        self.trial.write()  # another rank of this host may have ended the trial a moment ago
+        self.error(self.rank).write(_encode(Failure(reason[:_MAX_ERROR])))
+
+    def failure(self, rank: int) -> Failure | None:
+        """What that rank has reported; None if it hasn't failed."""
+        text = self.error(rank).read()
+        return _decode(text) if text else None
+
+    def tell_lost_host(self, name: str, ranks: range, failure: Failure) -> None:
+        """Ask rank 0 to go on without a host."""
+        text = f"{ranks.start}\n{ranks.stop}\n{name}\n{_encode(failure)}"
+        self._file(f"{ranks.start}.lost").write(text)
+
+    def has_lost_hosts(self) -> bool:
+        """Whether `take_lost_hosts` would return any."""
+        return any(Path(self.folder).glob("*.lost"))
+
+    def take_lost_hosts(self) -> list[tuple[str, list[int], Failure]]:
+        """The name, the ranks and the failure of each host that was told since the last call."""
+        hosts = []
+        for path in sorted(Path(self.folder).glob("*.lost")):
+            with contextlib.suppress(OSError):
+                start, stop, name, failure = path.read_text("utf-8", "replace").split("\n", 3)
+                path.unlink()
+                hosts.append((name, list(range(int(start), int(stop))), _decode(failure)))
+        return hosts
+
+    def watch(self, look: Callable[[], Job | None]) -> None:
+        """Have this rank's polling thread call `look` in every turn from now on.
+
+        A look must not block. What may block, such as a save or a print, it returns as a job. That
+        runs in a thread of its own, and until its end only the other looks are called.
+        """
+        self._looks.append(look)
+        if self._looks[0] is look:
+            threading.Thread(target=self._poll, daemon=True).start()
+
+    def _poll(self) -> None:
+        jobs: dict[object, threading.Thread] = {}
+        while True:
+            for look in self._looks:
+                with log.surviving("watching the launcher"):
+                    if (look not in jobs or not jobs[look].is_alive()) and (job := look()):
+                        jobs[look] = threading.Thread(target=job, daemon=True)
+                        try:
+                            jobs[look].start()
+                        except RuntimeError:  # Python 3.12 starts no thread during `atexit`
+                            job()
+            time.sleep(TURN)
+
+
+def _encode(failure: Failure) -> str:
+    """The message comes last, since a file may be cut off."""
+    return f"{failure.exit_code} {failure.message}"
+
+
+def _decode(text: str) -> Failure:
+    exit_code, message = text.split(" ", 1)
+    return Failure(message, int(exit_code))
