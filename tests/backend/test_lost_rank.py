@@ -133,7 +133,7 @@ def test_a_sum_that_breaks_off_is_repeated_and_a_host_is_lost_with_all_its_ranks
     assert victim == Ended(-signal.SIGKILL)
 
 
-def needed_by_a_joiner(rank, size):
+def needed_by_a_joiner(rank, size, is_copied):
     allow_losses(Decider(lambda: True, lambda *_: None))
     with connect(may_lose=True) as comm:
         share(comm, None, "start")
@@ -141,12 +141,17 @@ def needed_by_a_joiner(rank, size):
             os.kill(os.getpid(), signal.SIGKILL)
         share(comm, None, "lost")
         if rank == 1:
+            future = torch.futures.Future()
+            future.set_result(None)
+            if is_copied:  # into a RuntimeError
+                future.then(lambda _: estimates.refuse("recv", 2)).wait()
             estimates.refuse("recv", 2)
         share(comm, None, "end")
 
 
-def test_a_survivor_that_needs_the_lost_ranks_values_is_no_further_loss():
-    first, _, _ = on_hosts(needed_by_a_joiner, "abc")
+@pytest.mark.parametrize("is_copied", [False, True])
+def test_a_survivor_that_needs_the_lost_ranks_values_is_not_lost_too(is_copied):
+    first, _, _ = on_hosts(needed_by_a_joiner, "abc", is_copied)
     assert isinstance(first, PeerDiedError)
     assert "the script's recv needs the lost rank's values" in str(first)
 

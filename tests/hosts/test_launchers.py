@@ -155,6 +155,36 @@ def test_the_first_host_saves_whether_a_joiner_is_done_and_gone_or_has_failed(pc
     assert (a.folder / "model").read_text() == str(bool(joiners))
 
 
+REPORTS = """
+import os, sys, time
+from thinwire.run._unedited._mailbox import Mailbox
+mailbox = Mailbox.of_rank()
+if mailbox.rank == 0:
+    mailbox.go_on.write()
+    print("training", flush=True)
+    while not mailbox.has_lost_hosts():
+        time.sleep(0.05)
+    [(name, ranks, failure)] = mailbox.take_lost_hosts()
+    print("lost", name, ranks, failure.needs_lost_rank, failure.message)
+else:
+    while not os.path.exists("fail"):
+        time.sleep(0.05)
+    mailbox.tell_error(KeyError(75), sys.argv[1] == "True")
+    sys.exit(1)
+"""
+
+
+@pytest.mark.survives("KeyError: 75")
+@pytest.mark.parametrize("needs_lost_rank", [False, True])
+def test_rank_0_learns_whether_a_joiner_has_failed_for_lack_of_a_lost_rank(pc, needs_lost_rank):
+    a, b = pc("a"), pc("b")
+    a.write({"t.py": REPORTS})
+    b.join(a.host("t.py", needs_lost_rank))
+    a.wait_for("(?m)^training")
+    (b.received / "fail").touch()
+    a.ends_with(0, f"lost b [1] {needs_lost_rank} rank 1 on b failed: KeyError: 75")
+
+
 def knock(invitation, data):
     """What a stranger gets for these bytes, until the host hangs up."""
     with socket.create_connection(("127.0.0.1", invitation.port), 60) as sock:

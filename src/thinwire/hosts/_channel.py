@@ -10,7 +10,7 @@ import select
 import ssl
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -36,6 +36,10 @@ _DECODER: msgspec.json.Decoder[Message] = msgspec.json.Decoder(Message)
 
 class EndedError(ThinwireError):
     """The run is over before its end, for a reason that names the host."""
+
+    def __init__(self, reason: str, needs_lost_rank: bool = False):
+        super().__init__(reason)
+        self.needs_lost_rank = needs_lost_rank
 
 
 class LeftError(EndedError):
@@ -141,7 +145,7 @@ class Channel:
             reason = printable(message.reason[:4000])
             if message.signal:
                 raise StoppedError(reason, message.signal)
-            raise (LeftError if message.may_return else EndedError)(reason)
+            raise (LeftError if message.may_return else EndedError)(reason, message.needs_lost_rank)
         return message
 
     def receive(self, kind: type[M], patience: float | None = None) -> M:
@@ -177,11 +181,11 @@ class Channel:
             size -= len(piece)
             yield piece
 
-    def end(self, reason: str, may_return: bool = False, signal: str = "") -> None:
-        """Tell the other side why this one gives up, if it is still there."""
+    def end(self, reason: str, **details: Any) -> None:
+        """Tell the other side why this one gives up, if it is still there. See `End`."""
         self.patience = min(self.patience, 1.0)
         with contextlib.suppress(EndedError):
-            self.send(End(reason=reason, may_return=may_return, signal=signal))
+            self.send(End(reason=reason, **details))
 
     def await_close(self, seconds: float) -> None:
         """Take the other side's last records, until it closes or for so long. Then close."""

@@ -263,11 +263,13 @@ class End(_Message, kw_only=True, frozen=True):
     Attributes:
         may_return: Whether it was only stopped by its user, or is about to call again.
         signal: The signal that a stopped first host has given its ranks, for the joiner's too.
+        needs_lost_rank: Whether a rank has failed for lack of a lost one, so that no run goes on.
     """
 
     reason: str
     may_return: bool = False
     signal: str = ""
+    needs_lost_rank: bool = False
 
 
 Message = (

@@ -23,6 +23,7 @@ import msgspec
 
 from thinwire._base.fibers import stack_reader
 from thinwire._base.observing import tell
+from thinwire.errors import DeadlockError
 
 STANDSTILL = 20.0
 """Seconds for which all ranks must have stood still, each of them hearing all others."""
@@ -30,13 +31,15 @@ STANDSTILL = 20.0
 _GRACE = 10.0
 """Seconds in which a script must notice the failure, before its process is ended."""
 
-HEADLINE = "the ranks wait for each other in different collectives"
-
 _C10D = "torch.distributed.distributed_c10d"
 _LIBRARIES = ("torch.", "thinwire.", "accelerate.", "lightning.fabric.", "contextlib", "threading")
 """Their lines are not named, because they only pass a script's call on."""
 
 _LISTED = 8
+
+
+class ScriptDeadlockError(DeadlockError):
+    """The heartbeat has found that no rank's script can go on."""
 
 
 class Position(msgspec.Struct, array_like=True):
@@ -113,7 +116,8 @@ def find_deadlock(reports: Mapping[int, Report]) -> str:
         library = "thinwire" if idle >= STANDSTILL else "torch.distributed"
         lines.append(f"  rank {rank} waits in {library} in step {step}, at {position.line}")
     return "\n".join([
-        f"{HEADLINE}:", *lines[:_LISTED], *["  ..."] * (len(lines) > _LISTED),
+        "the ranks wait for each other in different collectives:",
+        *lines[:_LISTED], *["  ..."] * (len(lines) > _LISTED),
         "All ranks must make the same collective calls in the same order. Look for a condition "
         "that holds on some ranks only",
     ])  # fmt: skip

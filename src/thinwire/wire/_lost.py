@@ -13,6 +13,7 @@ has got.
 
 from __future__ import annotations
 
+import enum
 import threading
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -33,13 +34,34 @@ SUSPECT, VERDICT = 16, 17
 ALL = 2**32 - 1
 """As a frame's destination: every rank."""
 
-_NEEDED = "needs the lost rank's values"
-"""Ends the error of `refuse`. Connections and launchers report a rank's error only as text."""
+
+class FailureKind(enum.IntEnum):
+    """What the other ranks must know of a rank's failure. It travels beside the text."""
+
+    OTHER = 0
+    DEADLOCK = 1
+    """The scripts wait for each other, and may never wake; see `_deadlock.py`."""
+    NEEDS_LOST_RANK = 2
+    """It has failed for lack of a lost rank's values, so the run must not go on without it too."""
+
+
+_refusals: set[str] = set()
+"""The messages that `refuse` has raised in this process."""
 
 
 def refuse(name: str, rank: int) -> NoReturn:
     """An exchange can't do without a lost rank. On whichever rank this fails, the run ends."""
-    raise PeerDiedError(rank, f"rank {rank} is lost, and {name} {_NEEDED}")
+    message = f"rank {rank} is lost, and {name} needs the lost rank's values"
+    _refusals.add(message)
+    raise PeerDiedError(rank, message)
+
+
+def needs_lost_rank(error: BaseException) -> bool:
+    """Whether an error is one that `refuse` has raised, or quotes one.
+
+    Its class can't tell: on the way through torch's futures, an error keeps only its message.
+    """
+    return any(message in str(error) for message in list(_refusals))
 
 
 class _Transport(Protocol):
@@ -53,7 +75,7 @@ class _Transport(Protocol):
 
     @property
     def loss(self) -> object: ...
-    def died(self, process: int, cause: int, text: str) -> None: ...
+    def died(self, process: int, cause: int, text: str, kind: FailureKind) -> None: ...
     def leave_behind(self, rank: int) -> None: ...
 
 
@@ -73,13 +95,19 @@ class Decider:
         self._members: list[LostRanks] = []
         self._lock = threading.Lock()
 
-    def lose(self, ranks: Sequence[int], text: str) -> bool:
-        """Go on without these ranks, unless the run can't. Returns whether it does."""
+    def lose(self, ranks: Sequence[int], text: str, needs_lost_rank: bool) -> bool:
+        """Go on without these ranks, unless the run can't. Returns whether it does.
+
+        Args:
+            ranks: Those of one host.
+            text: What has happened to them.
+            needs_lost_rank: Whether one of them has failed for lack of a rank that was lost before.
+        """
         with self._lock:
             new = [rank for rank in ranks if rank not in self._lost]
             if not new:
                 return True
-            self._has_refused = self._has_refused or _NEEDED in text or not self._may_go_on()
+            self._has_refused = self._has_refused or needs_lost_rank or not self._may_go_on()
             if self._has_refused:
                 return False
             self._lost.update(dict.fromkeys(new, text))
@@ -173,7 +201,7 @@ class LostRanks:
 
     # Losses.
 
-    def suspect(self, rank: int, text: str) -> bool:
+    def suspect(self, rank: int, text: str, kind: FailureKind = FailureKind.OTHER) -> bool:
         """The connection to a rank has ended. Returns False if that ends the run."""
         transport = self._transport
         hosts = transport.hosts or range(transport.size)
@@ -183,30 +211,32 @@ class LostRanks:
             return False
         if transport.rank:
             first = transport.channels[0]
-            first.send(encode(SUSPECT, transport.rank, 0, _payload([rank], text, True)))
+            first.send(encode(SUSPECT, transport.rank, 0, _payload([rank], text, kind, True)))
             return first.open and not first.leaving
         # A host's launcher ends all its ranks when one has failed.
         ranks = [other for other in range(transport.size) if hosts[other] == hosts[rank]]
-        if self._decider.lose(ranks, text):
+        if self._decider.lose(ranks, text, kind is FailureKind.NEEDS_LOST_RANK):
             self._drop(ranks, text)
             return True
-        self._tell_all([rank], text, goes_on=False)
+        self._tell_all([rank], text, kind, goes_on=False)
         return False
 
-    def told(self, channel: Channel, kind: int, payload: bytes) -> None:
+    def told(self, channel: Channel, frame: int, payload: bytes) -> None:
         """Take in a `SUSPECT` or a `VERDICT`."""
         transport = self._transport
-        ranks, text, goes_on = msgspec.msgpack.decode(payload, type=tuple[list[int], str, bool])
-        if kind == SUSPECT and transport.rank == 0:
-            if not self.suspect(ranks[0], text):
-                transport.died(ranks[0], ranks[0], text)
-        elif kind == VERDICT and channel.peer == 0:
+        layout = tuple[list[int], str, FailureKind, bool]
+        ranks, text, kind, goes_on = msgspec.msgpack.decode(payload, type=layout)
+        if frame == SUSPECT and transport.rank == 0:
+            if not self.suspect(ranks[0], text, kind):
+                transport.died(ranks[0], ranks[0], text, kind)
+        elif frame == VERDICT and channel.peer == 0:
             if transport.rank in ranks:
-                transport.died(0, transport.rank, f"the run has left this rank behind: {text}")
+                text = f"the run has left this rank behind: {text}"
+                transport.died(0, transport.rank, text, kind)
             elif goes_on:
                 self._drop(ranks, text)
             else:
-                transport.died(ranks[0], ranks[0], text)
+                transport.died(ranks[0], ranks[0], text, kind)
 
     def drop_soon(self, ranks: Sequence[int], text: str) -> None:
         """Go on without these ranks. The caller may hold the lock of any connections, or none."""
@@ -220,15 +250,15 @@ class LostRanks:
         transport = self._transport
         new = [rank for rank in ranks if rank not in self.ranks]
         if new and transport.rank == 0:
-            self._tell_all(new, text, goes_on=True)
+            self._tell_all(new, text, FailureKind.OTHER, goes_on=True)
         self.ranks = (*self.ranks, *new)
         for rank in new:
             transport.leave_behind(rank)
 
-    def _tell_all(self, ranks: Sequence[int], text: str, goes_on: bool) -> None:
+    def _tell_all(self, ranks: Sequence[int], text: str, kind: FailureKind, goes_on: bool) -> None:
         for channel in self._transport.channels.values():
             if channel.open:
-                channel.send(encode(VERDICT, 0, 0, _payload(ranks, text, goes_on)))
+                channel.send(encode(VERDICT, 0, 0, _payload(ranks, text, kind, goes_on)))
 
     def departure(self, endpoint: int, src: int, key: bytes, needs: Sequence[int]) -> int | None:
         """The lost rank that a wait without a packet returns, if any.
@@ -248,5 +278,5 @@ class LostRanks:
         return self.ranks[reported]
 
 
-def _payload(ranks: Sequence[int], text: str, goes_on: bool) -> bytes:
-    return msgspec.msgpack.encode((ranks, text[:2000], goes_on))
+def _payload(ranks: Sequence[int], text: str, kind: FailureKind, goes_on: bool) -> bytes:
+    return msgspec.msgpack.encode((ranks, text[:2000], kind, goes_on))

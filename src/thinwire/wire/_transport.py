@@ -26,10 +26,16 @@ from thinwire.errors import (
 )
 from thinwire.units import format_size
 from thinwire.wire._channel import ABORT, ACK, ALIVE, FINISHED, LEAVE, Channel, encode
-from thinwire.wire._deadlock import HEADLINE, Position, Report, ScriptWatch, find_deadlock
+from thinwire.wire._deadlock import (
+    Position,
+    Report,
+    ScriptDeadlockError,
+    ScriptWatch,
+    find_deadlock,
+)
 from thinwire.wire._liveness import Liveness
 from thinwire.wire._loop import Loop, Waiter
-from thinwire.wire._lost import ALL, SUSPECT, VERDICT, LostRanks
+from thinwire.wire._lost import ALL, SUSPECT, VERDICT, FailureKind, LostRanks
 from thinwire.wire._outbox import Outbox, Soon
 from thinwire.wire.base import ANY, Arrival, Losses, Posted, Tag, as_tag
 from thinwire.wire.meter import Meter, PeerMeter
@@ -102,6 +108,7 @@ class Loss(msgspec.Struct, frozen=True):
     rank: int
     text: str
     time: float
+    kind: FailureKind
 
 
 class Transport:
@@ -259,7 +266,7 @@ class Transport:
         if self.lost is not None:
             self.lost.on_abort()
         text = cause.text.encode()[:60_000].decode(errors="ignore")
-        self._broadcast(ABORT, self.rank, msgspec.msgpack.encode((cause.rank, text)))
+        self._broadcast(ABORT, self.rank, msgspec.msgpack.encode((cause.rank, text, cause.kind)))
 
     def _broadcast(self, kind: int, src: int, payload: bytes) -> None:
         for channel in self.channels.values():
@@ -295,9 +302,9 @@ class Transport:
             self._wake_all()
         elif kind == ABORT:
             channel.leaving = True
-            rank, text = msgspec.msgpack.decode(payload, type=tuple[int, str])
-            if self.lost is None or not self.lost.suspect(channel.peer, text):
-                self.died(channel.peer, rank, text)
+            rank, text, failure = msgspec.msgpack.decode(payload, type=tuple[int, str, FailureKind])
+            if self.lost is None or not self.lost.suspect(channel.peer, text, failure):
+                self.died(channel.peer, rank, text, failure)
         elif kind == ALIVE:
             self.heartbeat.heard(channel, payload)
         elif kind in (SUSPECT, VERDICT) and self.lost is not None:
@@ -385,7 +392,7 @@ class Transport:
         if self.loss is not None:
             raise PeerDiedError(self.loss.rank, f"{self.loss.text}; {where}")
         error = self.broken
-        if isinstance(error, DeadlockError) and HEADLINE in str(error):
+        if isinstance(error, ScriptDeadlockError):
             raise DeadlockError(str(error))
         raise WorkerFailedError(
             endpoint.rank, f"a task of this process failed: {type(error).__name__}: {error}"
@@ -455,7 +462,7 @@ class Transport:
         if not channel.leaving and self._living(channel.peer):
             text = f"{self.full_name(channel.peer)} {how}"
             if self.lost is None or not self.lost.suspect(channel.peer, text):
-                self.died(channel.peer, channel.peer, text)
+                self.died(channel.peer, channel.peer, text, FailureKind.OTHER)
         self._wake_all()
 
     def leave_behind(self, rank: int) -> None:
@@ -464,11 +471,11 @@ class Transport:
         self.gone[rank] = "lost"
         self._wake_all()
 
-    def died(self, process: int, cause: int, text: str) -> None:
+    def died(self, process: int, cause: int, text: str, kind: FailureKind) -> None:
         """A process has died or aborted; `cause` is the endpoint that began it."""
         living = self._living(process)
         if self.losses == "strict" and self.loss is None and living:
-            self.loss = Loss(cause, text, time.monotonic())
+            self.loss = Loss(cause, text, time.monotonic(), kind)
         for endpoint in living:
             self._depart(endpoint, "died")
         self._wake_all()
@@ -478,6 +485,13 @@ class Transport:
         if self.broken is None:
             self.broken = error
             self._wake_all()
+
+    @property
+    def is_deadlocked(self) -> bool:
+        """Whether the run has failed because its scripts wait for each other."""
+        if self.loss is not None:
+            return self.loss.kind is FailureKind.DEADLOCK
+        return isinstance(self.broken, ScriptDeadlockError)
 
     def _loop_failed(self, error: BaseException) -> None:
         self.broken = error
@@ -623,12 +637,12 @@ class Heartbeat:
         hears_all = all(x is self._states.get(p, (0, None))[1] for p, x in states.items())
         own.position = script.position(now, own.step, hears_all or bool(failure))
         states[transport.rank] = own
-        if HEADLINE in failure:
+        if transport.is_deadlocked:
             script.end_process(now, failure)
         elif text := find_deadlock(
             {p: Report(x.step, x.idle, x.position) for p, x in states.items()}
         ):
-            transport.fail(DeadlockError(text))
+            transport.fail(ScriptDeadlockError(text))
 
     def _state(self, now: float) -> _State:
         step = self._transport.endpoints[self._transport.rank].step

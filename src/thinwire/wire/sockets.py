@@ -30,7 +30,7 @@ from thinwire.errors import DeadlineError, InputError
 from thinwire.wire._channel import Channel, encode_packet, head_of, outlasting_silence
 from thinwire.wire._deadlock import ScriptWatch
 from thinwire.wire._loop import Waiter
-from thinwire.wire._lost import ALL, losses_are_allowed
+from thinwire.wire._lost import ALL, FailureKind, losses_are_allowed, needs_lost_rank
 from thinwire.wire._place import is_invited, outlasting_downloads
 from thinwire.wire._task import Run, SocketTask
 from thinwire.wire._transport import Endpoint, Loss, Transport
@@ -572,7 +572,10 @@ class SocketComm(Comm):
         with self._loop.lock:
             loss = transport.loss
             text = f"{transport.full_name(self.rank)} failed at step {self.step}: "
-            mine = Loss(self.rank, text + one_line(error), time.monotonic())
+            kind = FailureKind.NEEDS_LOST_RANK if needs_lost_rank(error) else FailureKind.OTHER
+            if transport.is_deadlocked:
+                kind = FailureKind.DEADLOCK
+            mine = Loss(self.rank, text + one_line(error), time.monotonic(), kind)
             transport.abort(loss or mine)
         self._wait_until(
             lambda: all(not c.open or c.drained for c in transport.channels.values()),

@@ -73,11 +73,13 @@ def telling(
         log.said(reason)
         may_return = isinstance(error, KeyboardInterrupt | LeftError)
         number = signal_behind(error) if is_first else None
+        name = number.name if number else ""
+        needs_lost_rank = isinstance(error, EndedError) and error.needs_lost_rank
         for channel in channels():
             if not is_first:
                 channel.patience = min(channel.patience, 1.0)
                 channel.send_log(records)
-            channel.end(reason, may_return, number.name if number else "")
+            channel.end(reason, may_return=may_return, signal=name, needs_lost_rank=needs_lost_rank)
         raise
 
 
@@ -153,9 +155,10 @@ class Watch:
             loss.exit_code = (self._ranks.failure() or Failure("")).exit_code
             raise loss
 
-    def _go_on_without(self, channel: Channel, reason: str) -> None:
+    def _go_on_without(self, channel: Channel, error: EndedError) -> None:
         """Rank 0 says so on this host, since it knows which samples are left out."""
-        self._ranks.go_on_without(self._hosts[channel], Failure(reason))
+        reason = str(error)
+        self._ranks.go_on_without(self._hosts[channel], Failure(reason, 1, error.needs_lost_rank))
         log.said(reason)
         self._running.remove(channel)
         self._channels.remove(channel)
@@ -171,10 +174,10 @@ class Watch:
             for channel in list(self._running):  # one that is done may leave
                 try:
                     self._listen(channel)
-                except EndedError as loss:
+                except EndedError as error:
                     if not self._ranks.can_go_on:
                         raise
-                    self._go_on_without(channel, str(loss))
+                    self._go_on_without(channel, error)
             self._check_ranks()
             if self._restart is not None:
                 return
@@ -205,7 +208,7 @@ class Watch:
                 self._channels[0].send(again)
                 self._has_asked = True
             return
-        error = self._own_failure = EndedError(failure.message)
+        error = self._own_failure = EndedError(failure.message, failure.needs_lost_rank)
         error.exit_code = failure.exit_code
         raise error
 

@@ -29,6 +29,7 @@ from thinwire.run._tasks.parts import parts_for, refuse_idle_parts, speed_up_lin
 from thinwire.run._tasks.pool import Failure
 from thinwire.run.settings import MethodSpec
 from thinwire.units import format_time
+from thinwire.wire.virtual.clock_server import NoTrainingError
 
 _METHODS = ("alone", "ddp", "gtopk", "localsgd")
 _START = "first-weights.digest"
@@ -150,11 +151,11 @@ def _run(
             recorded_run(request, cluster, recorder, logs, spec) as server,
         ):
             if not (logs / _START).exists():
-                raise InputError(NEEDS_DISTRIBUTE)
+                raise NoTrainingError(NEEDS_DISTRIBUTE)
+    except NoTrainingError:
+        raise InputError(f"{request.script}: {NEEDS_DISTRIBUTE}") from None
     except ThinwireError as error:
         printed = _last_lines(logs / f"rank-{getattr(error, 'rank', 0)}.log")
-        if str(error) == NEEDS_DISTRIBUTE or str(error).startswith("the script has ended without"):
-            raise InputError(f"{request.script}: {NEEDS_DISTRIBUTE}") from None
         progress().print(f"{spec.label}: failed")
         return f"{error}{printed}"
     progress().print(

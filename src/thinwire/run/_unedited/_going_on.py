@@ -213,7 +213,7 @@ class GoingOn:
     def _read_launcher(self) -> None:
         for name, ranks, failure in self._mailbox.take_lost_hosts():
             reason = failure.message
-            if not self._decider.lose(ranks, reason):
+            if not self._decider.lose(ranks, reason, failure.needs_lost_rank):
                 self._rescue.give_up(reason)
             for loss in self._losses:
                 if loss.ranks[0] in ranks and not loss.is_told:

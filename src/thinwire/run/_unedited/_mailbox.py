@@ -60,10 +60,11 @@ Job = Callable[[], None]
 
 
 class Failure(NamedTuple):
-    """Why a rank has ended, and the exit code that the launcher takes over."""
+    """Why a rank has ended. For the last field, see `FailureKind` in `wire/_lost.py`."""
 
     message: str
     exit_code: int = 1
+    needs_lost_rank: bool = False
 
 
 class File:
@@ -172,7 +173,7 @@ class Mailbox:
         is_heard = bool(self.folder) and not self._has_told_error
         return isinstance(error, InputError) and is_whole and is_heard
 
-    def tell_error(self, error: BaseException) -> None:
+    def tell_error(self, error: BaseException, needs_lost_rank: bool = False) -> None:
         """Report this rank's first error. Call it before the other ranks are told. Blocks."""
         if not isinstance(error, Exception) or not self.folder or self._has_told_error:
             return
@@ -186,7 +187,8 @@ class Mailbox:
         message = (str(error) if is_own else one_line(error))[:_MAX_ERROR]
         if disk:
             message = f"{message.rstrip('. ')}. {disk}"
-        self.error(self.rank).write(_encode(Failure(message, error.exit_code if is_own else 1)))
+        failure = Failure(message, error.exit_code if is_own else 1, needs_lost_rank)
+        self.error(self.rank).write(_encode(failure))
 
     def request_restart(self, reason: str) -> None:
         """Report a failure in the trial."""
@@ -243,9 +245,9 @@ class Mailbox:
 
 def _encode(failure: Failure) -> str:
     """The message comes last, since a file may be cut off."""
-    return f"{failure.exit_code} {failure.message}"
+    return f"{failure.exit_code} {failure.needs_lost_rank:d} {failure.message}"
 
 
 def _decode(text: str) -> Failure:
-    exit_code, message = text.split(" ", 1)
-    return Failure(message, int(exit_code))
+    exit_code, needs_lost_rank, message = text.split(" ", 2)
+    return Failure(message, int(exit_code), needs_lost_rank == "1")

@@ -71,7 +71,7 @@ from thinwire.split.unedited import (
     save_splits,
     suggest_split,
 )
-from thinwire.wire._lost import losses_are_allowed
+from thinwire.wire._lost import losses_are_allowed, needs_lost_rank
 from thinwire.wire.rendezvous import local_rank, place_from_environment
 
 SPLIT = "split"
@@ -200,7 +200,7 @@ def run_with_method(program: Program, method: str | None, **options: Any) -> int
         watch.rescue.save_after(error)
         # 5. Tell it before any connection closes, or it may blame a rank that fails of that.
         is_told = watch.mailbox.will_print(error)
-        watch.mailbox.tell_error(error)
+        watch.mailbox.tell_error(error, needs_lost_rank(error))
         # 6. This save comes late, since a full disk must be told before it fails other ranks too.
         watch.rescue.save_elsewhere(error)
         # 7. Only now do the other ranks learn of the error, and stop waiting.

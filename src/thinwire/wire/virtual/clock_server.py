@@ -47,6 +47,10 @@ _STARTING = 3
 _DIFFER = "the ranks differ in {key}: {a} on rank {rank_a}, {b} on rank {rank_b}"
 
 
+class NoTrainingError(InputError):
+    """The script has ended without a training that could be simulated."""
+
+
 class Peer:
     """A worker's process as the server sees it.
 
@@ -211,7 +215,7 @@ class ClockServer:
                 continue
             absent = [str(r) for r, op in enumerate(operations) if op is None]
             if len(absent) == self.size:
-                raise InputError(
+                raise NoTrainingError(
                     "the script has ended without tw.distribute(): there is nothing to simulate. "
                     "Add `model, optimizer = tw.distribute(model, optimizer)` before its loop"
                 )
