@@ -88,7 +88,7 @@ def fail_if_due(steps=[]):
     if rank == 1 and len(steps) == 30 and habit == "sleep":
         os.kill(os.getppid(), signal.SIGSTOP)
         os.kill(os.getpid(), signal.SIGSTOP)
-    if rank == 1 and len(steps) == 12 and habit in ("exit", "gather"):
+    if rank == 1 and len(steps) == 12 and habit in ("exit", "gather", "stage"):
         os._exit(9)
 
 samples = 0
@@ -105,6 +105,11 @@ for x in DataLoader(data, 4, sampler=DistributedSampler(data)):
 print("samples", samples)
 if habit == "gather":
     dist.all_gather([torch.empty(4, 16), torch.empty(4, 16)], torch.ones(4, 16))
+if habit == "stage":
+    second = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(16, 16), init_sync=False)
+    optimizer = torch.optim.SGD(second.parameters(), 0.5)
+    second(data).sum().backward()
+    optimizer.step()
 if habit == "late":
     import thinwire
     thinwire.finish()  # as a Trainer does before its last evaluation
@@ -135,6 +140,12 @@ def test_a_gather_of_predictions_ends_the_run_with_the_rescue(pc):
     first.ends_with(1, "the script's all_gather needs the lost rank's values")
     assert "can't take over its samples, because their batches must stay equal" in first.output
     assert [file.name[:7] for file in first.folder.glob("*.pt")] == ["rescued"]
+
+
+def test_a_second_stage_that_waits_for_the_lost_joiner_ends_the_run_with_the_rescue(pc):
+    first, _ = start(pc, TWO_HOSTS, "--method", "ashl", "train.py", "stage", hosts=2)
+    first.ends_with(1, "the script waits for all ranks, but")
+    assert list(first.folder.glob("rescued-*.pt"))
 
 
 def test_too_little_memory_for_a_silent_joiners_samples_ends_the_run_with_the_rescue(pc):

@@ -154,12 +154,16 @@ SLEEPS = "Path('../alone').write_text('b is silent'); time.sleep(300)"
 
 
 @pytest.mark.parametrize(
-    ("loss", "then", "method"),
-    [("os._exit(1)", "train(1)", "ssgd"), (SLEEPS, "dist.barrier()", "localsgd:every=5")],
-    ids=["dies", "sleeps"],
+    ("fault", "then", "method"),
+    [
+        ("os._exit(1)", "train(1)", "ssgd"),
+        (SLEEPS, "dist.barrier()", "localsgd:every=5"),
+        (f"time.sleep(2); {SLEEPS}", "train(1)", "ssgd"),
+    ],
+    ids=["dies", "sleeps", "sleeps while its buckets are awaited"],
 )
-def test_the_first_host_saves_its_weights_when_it_misses_a_joiner(tmp_path, loss, then, method):
-    script = f"train(5)\ndist.barrier()\nif rank: {loss}\n{then}"
+def test_the_first_host_saves_its_weights_when_it_misses_a_joiner(tmp_path, fault, then, method):
+    script = f"train(5)\ndist.barrier()\nif rank: {fault}\n{then}"
     code, output, _ = hosts(tmp_path, DDP + script, "--method", method)
     (file,) = tmp_path.glob("a/rescued-*.pt")
     assert (code, torch.load(file)["weight"].item()) == (1, 5.0)

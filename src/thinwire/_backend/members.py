@@ -7,12 +7,15 @@ from typing import TypeVar, cast
 
 from thinwire._backend.estimates import Repeats, refuse
 from thinwire.wire._survivors import among_survivors, lost_ranks, post_to_all
+from thinwire.wire._waiting import whole_package_waits
 from thinwire.wire.among import Among
 from thinwire.wire.base import ANY, Arrival, Comm, Posted, Tag
 from thinwire.wire.packet import Packet
 from thinwire.wire.sockets import SocketComm
 
 Result = TypeVar("Result")
+
+whole_package_waits(__name__)
 
 
 class Members(Among):

@@ -24,6 +24,7 @@ import msgspec
 from thinwire._base.fibers import stack_reader
 from thinwire._base.observing import tell
 from thinwire.errors import DeadlockError
+from thinwire.wire._waiting import is_in_wire
 
 STANDSTILL = 20.0
 """Seconds for which all ranks must have stood still, each of them hearing all others."""
@@ -77,7 +78,7 @@ class ScriptWatch:
         """Return the script's position, or None if it hasn't stood still for long."""
         frames = self._stack()
         # A wait on the wire wakes up now and then, so its own frames don't count.
-        outside = [frame for frame in frames if not _module(frame).startswith("thinwire.wire.")]
+        outside = [frame for frame in frames if not is_in_wire(frame)]
         current = step, [(frame.f_code, frame.f_lasti) for frame in outside]
         if current != self._last or not hears_all:
             self._last, self._since = current, now

@@ -45,6 +45,7 @@ from thinwire.wire._place import (
     local_rank,
     place_from_environment,
 )
+from thinwire.wire._waiting import meets_all_ranks
 from thinwire.wire.store import open_store, reachable_master
 
 __all__ = [
@@ -101,6 +102,7 @@ class Meeting:
     late_join: LateJoin | None = None
 
 
+@meets_all_ranks
 def meet(
     settings: Mapping[str, str],
     *,
@@ -143,6 +145,7 @@ def meet(
     return meeting
 
 
+@meets_all_ranks
 def meet_in(store: Store, place: Place, interface: str | None, deadline: float) -> Meeting:
     """As `meet`, in a store that all ranks have opened, and apart from the script's meetings."""
     notes = Notes(store, place)
@@ -155,6 +158,7 @@ Share = Callable[[str, bytes], list[bytes]]
 """Takes a topic and this rank's note on it, and waits for the notes of all ranks, by rank."""
 
 
+@meets_all_ranks
 def confer(
     store: Store,
     place: Place,

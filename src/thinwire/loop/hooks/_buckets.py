@@ -52,6 +52,7 @@ from thinwire.loop.shared._equalize import compare_models, send_missing
 from thinwire.methods import SSGD, GTopK, Method, TopK
 from thinwire.methods._fitting import resumed_line
 from thinwire.methods.table import method_from_repr
+from thinwire.wire._waiting import waits_for_ranks
 from thinwire.wire.base import Comm, Task
 from thinwire.wire.sockets import SocketComm
 from thinwire.wire.staging import HostCopy, on_accelerator
@@ -229,6 +230,7 @@ class DDPHook(AbstractHook):
         if not (self.method.exact and self._scales_compared):  # reading it waits for the device
             self._scale = scaler.get_scale() if scaler.is_enabled() else 0.0
 
+    @waits_for_ranks
     def _compare_scales(self, trains: bool) -> None:
         """Refuse to add scaled gradients to unscaled ones. All ranks call. Blocks."""
         self._scales_compared = True
@@ -350,6 +352,7 @@ class DDPHook(AbstractHook):
 
         return exchange
 
+    @waits_for_ranks
     def _write_back(self) -> None:
         self.before_wait()
         pending, self._pending = self._pending, []
@@ -370,6 +373,7 @@ class DDPHook(AbstractHook):
             phases = self.comm.meter.phases
             queue_callback(partial(phases.enter, phases.enter("wait")))
 
+    @waits_for_ranks
     def _average_unfrozen(self) -> None:
         """DDP has no bucket for a parameter that was frozen when it wrapped the model, and would
         let each rank train it alone. Such gradients are averaged whole, by DDP's group."""

@@ -15,7 +15,7 @@ import threading
 import time
 import traceback
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn
@@ -36,22 +36,10 @@ from thinwire.loop import rank
 from thinwire.loop.interface import ddp_in, open_hooks, running, watch_losses
 from thinwire.run._unedited._disk import full_disk_behind
 from thinwire.run._unedited._mailbox import TURN, Job, Mailbox
-
-_WAITING = (
-    "thinwire.wire.",
-    "thinwire._backend.",
-    "thinwire.loop.hooks._buckets",
-    "thinwire.run._unedited._starting",
-    "torch.distributed.distributed_c10d",
-    "torch.distributed.utils",
-)
-"""Modules in which a script waits for other ranks."""
-
-_MEETING = ("thinwire.wire.rendezvous", "thinwire.wire.store", "thinwire.run._unedited._starting")
-"""Those in which it still waits for a lost rank after the run has gone on without that."""
+from thinwire.wire._waiting import is_meeting, is_waiting
 
 _WAITING_TURNS = round(5 / TURN)
-"""Turns in a row in those modules, after which the script is taken to wait for the lost rank."""
+"""Turns in a row inside an exchange, after which the script is taken to wait for the lost rank."""
 
 _STILL_TURNS = round(300 / TURN)
 """The same for standing at any one line. NCCL's waits show wherever a result is read."""
@@ -154,7 +142,7 @@ class Rescue:
             return False
         of_wire = PeerDiedError | WorkerFailedError | DeadlineError | RendezvousError
         frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
-        of_torch = isinstance(error, RuntimeError) and (_waits(frames) or "gloo" in str(error))
+        of_torch = isinstance(error, RuntimeError) and (is_waiting(frames) or "gloo" in str(error))
         return bool(self._reason) or isinstance(error, of_wire) or of_torch
 
     def _on_backward(self, _: torch.Tensor) -> None:
@@ -169,13 +157,14 @@ class Rescue:
         if not self._reason and (reason := self._mailbox.alone.read()):
             self._reason = reason
         if not self._reason:
-            meets = self._outlived_loss and _meets(script)
+            meets = self._outlived_loss and is_meeting(script)
             self._num_waiting = self._num_waiting + 1 if meets else 0
             return self.exit if self._num_waiting >= _WAITING_TURNS else None
         if (frame := sys._current_frames().get(script)) is None:
             return None
         stack = list(traceback.walk_stack(frame))[::-1]
-        self._num_waiting = self._num_waiting + 1 if _waits([frame for frame, _ in stack]) else 0
+        waits = is_waiting([frame for frame, _ in stack])
+        self._num_waiting = self._num_waiting + 1 if waits else 0
         self._num_still = self._num_still + 1 if stack == self._stack else 0
         self._stack = stack
         is_stuck = self._num_still >= _STILL_TURNS and (open_hooks or running)
@@ -216,26 +205,6 @@ class Rescue:
             finally:
                 with contextlib.suppress(OSError):
                     self._mailbox.saving.remove()
-
-
-def _waits(frames: Sequence[FrameType]) -> bool:
-    """Whether a stack, with its innermost frame last, is inside an exchange."""
-    modules = [str(frame.f_globals.get("__name__")) for frame in frames]
-    # DDP's frames also lie around every forward pass, so they count only as the innermost.
-    in_ddp = modules[-1:] == ["torch.nn.parallel.distributed"]
-    return in_ddp or any(module.startswith(_WAITING) for module in modules)
-
-
-def _meets(thread: int) -> bool:
-    """Whether a thread opens new connections, as a second stage of the training does.
-
-    No frame is kept. It would keep its tensors, and freeing those in a daemon thread aborts a
-    process that is just ending.
-    """
-    frame = sys._current_frames().get(thread)
-    while frame is not None and not str(frame.f_globals.get("__name__")).startswith(_MEETING):
-        frame = frame.f_back
-    return frame is not None
 
 
 def save_weights(model: Any, path: Path, why: str) -> str:

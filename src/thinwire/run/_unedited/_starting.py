@@ -30,6 +30,7 @@ from thinwire.loop.interface import (
 from thinwire.run._unedited._agreement import Facts, Source, compare_ranks, source_of
 from thinwire.run._unedited._folder_order import FirstHostsOrder, answer_listings, roots_of
 from thinwire.run._unedited._seeding import Seeding, launchers_seed
+from thinwire.wire._waiting import meets_all_ranks
 from thinwire.wire.rendezvous import local_rank
 from thinwire.wire.store import launchers_store
 
@@ -150,6 +151,7 @@ class Start:
         ]
         return max(sharded or self._sources.values(), key=_weight, default=Source())
 
+    @meets_all_ranks
     def _share(self, name: str, value: bytes) -> list[bytes]:
         keys = [f"thinwire/start/{other}/{self._number}/{name}" for other in range(size())]
         self._store.set(keys[rank()], value)
