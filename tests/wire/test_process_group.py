@@ -95,7 +95,7 @@ def test_after_a_late_import_nccl_gets_the_interface_and_an_absent_rank_is_named
     monkeypatch.setattr(process_group, "_LATE", 0.0)
     monkeypatch.setattr(process_group, "choose_address", lambda *_: "10.8.0.2")
     monkeypatch.setattr(process_group, "interface_of", {"10.8.0.2": "wg0"}.get)
-    monkeypatch.setattr(process_group.logger, "warning", lambda text, *args: said.put(text % args))
+    monkeypatch.setattr(process_group, "warn", said.put)
     with patch.dict(os.environ, NCCL_SOCKET_IFNAME=""):
         process_group.catch_up(store, None)
         assert os.environ["NCCL_SOCKET_IFNAME"] == "=wg0"

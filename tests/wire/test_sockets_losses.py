@@ -3,13 +3,16 @@
 import logging
 import math
 import os
+import re
 import signal
 import threading
 import time
+from pathlib import Path
 
 import pytest
 import torch
 
+from thinwire._base import log
 from thinwire.errors import DeadlineError, PeerDiedError, PeerFinishedError
 from thinwire.testing.processes import Ended, run_processes
 from thinwire.wire import ANY, Crash, FaultPlan, Packet
@@ -219,6 +222,18 @@ def stalled(rank, size):
 def test_a_stall_is_announced_before_its_deadline():
     line = run_processes(stalled, 2)[0][0]
     assert "rank 0 has waited 0 s for rank 1 (tag 'slow', step 9). Missing: rank 1 (pid " in line
+
+
+def stalled_with_log(rank, size):
+    log.start("run", "0.0", print)
+    logging.disable()
+    stalled(rank, size)
+    return Path(log.path()).read_text("utf-8")
+
+
+def test_a_stall_is_in_the_hosts_log_although_the_script_has_turned_logging_off():
+    text = run_processes(stalled_with_log, 2)[0]
+    assert re.search(r"WARNING \[run\] rank 0 has waited \d+ s for rank 1 \(tag 'slow'", text)
 
 
 def listening(rank, size):

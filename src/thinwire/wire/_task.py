@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import signal
 import sys
 import time
@@ -19,10 +18,9 @@ from thinwire.wire._loop import Waiter
 from thinwire.wire._place import is_invited
 from thinwire.wire._stop import GRACE, StopHandler
 from thinwire.wire._transport import Transport
+from thinwire.wire._warning import logger, warn
 from thinwire.wire.base import Comm, Task, Work
 from thinwire.wire.faults import FaultPlan
-
-logger = logging.getLogger("thinwire.wire")
 
 
 class Run:
@@ -76,7 +74,7 @@ class Run:
 
     def warn(self, text: str) -> None:
         """Log a stall; the first of a process is printed too, wherever the log may go."""
-        logger.warning("%s", text)
+        warn(text)
         if logger.hasHandlers() and not self.warned:
             print(f"thinwire: {text}", file=sys.stderr, flush=True)
         self.warned = True

@@ -10,7 +10,6 @@ on one of them or on thinwire's own backend. `thinwire._process_groups` calls th
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 import socket
 import threading
@@ -40,6 +39,7 @@ from thinwire.wire._address import (
 )
 from thinwire.wire._connections import Contact
 from thinwire.wire._place import Place, is_invited
+from thinwire.wire._warning import warn
 from thinwire.wire.backend_choice import (
     BACKEND,
     WIRE,
@@ -62,7 +62,6 @@ __all__ = [
     "reaching_store",
 ]
 
-logger = logging.getLogger("thinwire.wire")
 
 GLOO, NCCL = "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"
 
@@ -300,7 +299,7 @@ def reaching_store(master: str, port: int, rank: int, size: int, deadline: float
         f"rank 0 has waited {_LATE:g} s for the other ranks at MASTER_ADDR:MASTER_PORT = "
         f"{master}:{port}: are they started, and can their hosts reach that address and port?"
     )
-    timer = threading.Timer(_LATE, logger.warning, [text])
+    timer = threading.Timer(_LATE, warn, [text])
     timer.daemon = True
     timer.start()
     try:
@@ -344,9 +343,8 @@ def catch_up(store: Any, interface: str | None) -> None:
 def _warn_of_absent(store: Any, keys: list[str]) -> None:
     with contextlib.suppress(RuntimeError):  # the run has ended
         if absent := [str(rank) for rank, key in enumerate(keys) if not store.check([key])]:
-            logger.warning(
-                "thinwire: rank %s has not come past init_process_group. If its host has no GPU, "
-                "it waits there for gloo while this one uses NCCL. Import thinwire at the top of "
-                "the script, so that the hosts can agree on a backend",
-                ", ".join(absent),
+            warn(
+                f"thinwire: rank {', '.join(absent)} has not come past init_process_group. If its "
+                "host has no GPU, it waits there for gloo while this one uses NCCL. Import "
+                "thinwire at the top of the script, so that the hosts can agree on a backend"
             )

@@ -9,7 +9,6 @@ it leaves a verdict in the store for the others.
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 import socket
 import sys
@@ -46,6 +45,7 @@ from thinwire.wire._place import (
     place_from_environment,
 )
 from thinwire.wire._waiting import meets_all_ranks
+from thinwire.wire._warning import warn
 from thinwire.wire.store import open_store, reachable_master
 
 __all__ = [
@@ -61,7 +61,6 @@ __all__ = [
 
 T = TypeVar("T")
 
-logger = logging.getLogger("thinwire.wire")
 
 _FAREWELL = 3.0
 _CONNECTING = 30.0
@@ -421,9 +420,9 @@ class _Rendezvous:
         size, cards = self._place.size, self._present()
         absent = ", ".join(str(r) for r in range(size) if r not in cards)
         if absent and not self._late and self._watch is None and min(cards) == self._place.rank:
-            logger.warning(
-                "rank %d has waited %.0f s for rank %s to join; %s started %d processes%s",
-                *(self._place.rank, elapsed, absent, self._place.launcher, size, self._hints()),
+            warn(
+                f"rank {self._place.rank} has waited {elapsed:.0f} s for rank {absent} to join; "
+                f"{self._place.launcher} started {size} processes{self._hints()}"
             )
 
     def _compare(self, cards: list[Contact]) -> None:

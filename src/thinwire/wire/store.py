@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 import socket
 import time
@@ -16,6 +15,7 @@ from thinwire.errors import RendezvousError
 from thinwire.wire._address import is_loopback, names_loopback, source_address, why_no_connection
 from thinwire.wire._channel import outlasting_silence
 from thinwire.wire._place import Place, outlasting_downloads, torchrun_endpoint
+from thinwire.wire._warning import warn
 
 __all__ = [
     "NO_WAY",
@@ -29,7 +29,6 @@ __all__ = [
     "store_client",
 ]
 
-logger = logging.getLogger("thinwire.wire")
 
 _WARN_AFTER = 10.0
 _ADVISE_AFTER = 15.0
@@ -237,7 +236,7 @@ def _await_listener(place: Place, master: str, where: str, until: float) -> None
                 raise RendezvousError(text + advice) from error
             if now > warn_at:
                 warn_at = now + (now - began)
-                logger.warning("%s; retrying for %.0f s%s", text, until - now, advice)
+                warn(f"{text}; retrying for {until - now:.0f} s{advice}")
             time.sleep(pause)
             pause = min(0.5, 1.5 * pause)
 

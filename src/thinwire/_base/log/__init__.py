@@ -23,6 +23,7 @@ from thinwire._base.log.writing import (
     surviving,
     tolerated,
     tolerating,
+    warned,
 )
 
 __all__ = [
@@ -42,4 +43,5 @@ __all__ = [
     "surviving",
     "tolerated",
     "tolerating",
+    "warned",
 ]

@@ -103,6 +103,11 @@ def said(text: str) -> None:
     _write(logging.INFO, lambda: quoted(text))
 
 
+def warned(text: str) -> None:
+    """As `said`, for a warning."""
+    _write(logging.WARNING, lambda: quoted(text))
+
+
 def note_environment(device: str = "") -> None:
     """Write the device, and the versions of the libraries that the script has imported by now."""
 
