@@ -166,7 +166,7 @@ def never_summed(rank, size, goes_on):
 
 
 @pytest.mark.parametrize(("hosts", "goes_on"), [("abcd", False), ("abac", True)])
-def test_a_loss_ends_the_run_if_rank_0_says_so_or_it_is_on_the_first_host(hosts, goes_on):
+def test_a_death_ends_the_run_if_rank_0_says_so_or_it_is_on_the_first_host(hosts, goes_on):
     first, second, _, last = on_hosts(never_summed, hosts, goes_on)
     for error in first, second, last:
         assert (type(error), error.rank) == (PeerDiedError, 2)

@@ -1,9 +1,8 @@
-"""Lets a run go on without a host, in such a way that all survivors see the loss alike.
+"""Lets a run go on without a host, in such a way that all survivors agree on what it sent.
 
 Only rank 0 decides that a rank is lost. Another rank whose connection ends tells rank 0, and waits.
-A message for all ranks goes through rank 0, which passes it on at once. Its word of a loss follows
-on the same connections, so each survivor gets exactly those of a lost rank's messages that rank 0
-has got.
+A message for all ranks goes through rank 0, which passes it on at once. Its verdict follows on the
+same connections, so each survivor gets exactly those of a lost rank's messages that rank 0 has got.
 
     rank 2 ── message for all ──► rank 0 ── rank 2's message ──► rank 1
            ── (connection ends) ─►       ── "rank 2 is lost" ──►
@@ -84,12 +83,12 @@ class Decider:
 
     Args:
         may_go_on: whether it could now. It is called by any thread, and must not block.
-        on_loss: called likewise, with the host's ranks and what has happened, if the run goes on.
+        on_lost: called likewise, with the host's ranks and what has happened, if the run goes on.
     """
 
-    def __init__(self, may_go_on: Callable[[], bool], on_loss: Callable[[list[int], str], None]):
+    def __init__(self, may_go_on: Callable[[], bool], on_lost: Callable[[list[int], str], None]):
         self._may_go_on = may_go_on
-        self._on_loss = on_loss
+        self._on_lost = on_lost
         self._lost: dict[int, str] = {}
         self._has_refused = False
         self._members: list[LostRanks] = []
@@ -111,7 +110,7 @@ class Decider:
             if self._has_refused:
                 return False
             self._lost.update(dict.fromkeys(new, text))
-            self._on_loss(new, text)
+            self._on_lost(new, text)
             for member in self._members:
                 member.drop_soon(new, text)
             return True
@@ -152,7 +151,7 @@ class LostRanks:
     """The ranks that one set of connections has gone on without. The loop's lock is held.
 
     Attributes:
-        ranks: in the order of their loss, which is the same on all survivors.
+        ranks: in the order in which they were lost, which is the same on all survivors.
     """
 
     def __init__(self, transport: _Transport):
@@ -199,7 +198,7 @@ class LostRanks:
             self._num_at_goodbye[src] = msgspec.msgpack.decode(goodbye, type=int)
         return self._num_at_goodbye.get(src) == self._num_received[src]
 
-    # Losses.
+    # Lost ranks.
 
     def suspect(self, rank: int, text: str, kind: FailureKind = FailureKind.OTHER) -> bool:
         """The connection to a rank has ended. Returns False if that ends the run."""
@@ -265,9 +264,9 @@ class LostRanks:
 
         Args:
             endpoint: the one that waits.
-            src: the sender. Waits for `ANY` with one key learn of each loss once.
+            src: the sender. Waits for `ANY` with one key learn of each lost rank once.
             key: the wait's tag, as it travels.
-            needs: further ranks whose loss ends the wait.
+            needs: further ranks, any of which ends the wait by being lost.
         """
         if (rank := next((x for x in self.ranks if x == src or x in needs), None)) is not None:
             return rank

@@ -69,7 +69,7 @@ def among_survivors(comm: Comm, program: Callable[[Comm], Result]) -> Result:
 
 
 class _Survivors(Among):
-    """The ranks that live now. A further loss ends each wait, and their tags are never reused."""
+    """The ranks that live now. Each wait ends if one is lost, and their tags are never reused."""
 
     def __init__(self, comm: SocketComm):
         living = living_ranks(comm)
@@ -88,5 +88,5 @@ class _Survivors(Among):
             return True
         for rank in range(1, self.size):
             self.wait(rank, _DONE)
-        # A rank that had been told of a loss first would have begun again.
+        # A rank that had been told of a lost one first would have begun again.
         return self._needing.post_unless_lost(nothing, self._tag(_DONE))

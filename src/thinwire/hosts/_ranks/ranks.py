@@ -306,7 +306,7 @@ class Ranks:
         start = self._placement.start
         self.mailbox.tell_lost_host(start.names[host], _ranks_of(start, host), failure)
 
-    def outlasts_loss(self) -> bool:
+    def finish_alone(self) -> bool:
         """Wait for this host's first rank, which saves if it can't go on. Whether it ended well."""
         while (code := self._trees[0].wait(0.1)) is None:
             if self._errors[0].exists():  # an error of the script's own may leave it hanging

@@ -144,16 +144,16 @@ class Watch:
             if is_own:
                 raise
 
-    def _go_on_alone(self, loss: EndedError) -> None:
+    def _go_on_alone(self, error: EndedError) -> None:
         """Only the ranks know whether they still need the others. If so, they save and fail."""
-        self._mailbox.alone.write(str(loss))
-        log.said(str(loss))
+        self._mailbox.alone.write(str(error))
+        log.said(str(error))
         for channel in self._channels:
-            channel.end(str(loss))
-        self._say(f"{loss}\nthis machine finishes alone if the training is over, or else saves")
-        if not self._ranks.outlasts_loss():
-            loss.exit_code = (self._ranks.failure() or Failure("")).exit_code
-            raise loss
+            channel.end(str(error))
+        self._say(f"{error}\nthis machine finishes alone if the training is over, or else saves")
+        if not self._ranks.finish_alone():
+            error.exit_code = (self._ranks.failure() or Failure("")).exit_code
+            raise error
 
     def _go_on_without(self, channel: Channel, error: EndedError) -> None:
         """Rank 0 says so on this host, since it knows which samples are left out."""

@@ -21,7 +21,7 @@ _absent: weakref.WeakKeyDictionary[Any, set[int]] = weakref.WeakKeyDictionary()
 """By Trainer, the ranks that its gathers have missed. All survivors miss one in the same gather."""
 
 
-class _NewLossError(Exception):
+class _NewlyLostError(Exception):
     """A gather lacks a rank that has a part of the samples."""
 
 
@@ -51,7 +51,7 @@ def evaluate_among_survivors(
                     f"warning: this evaluation lacks {len(absent)} of {size} ranks' samples, since "
                     "its loader can't be divided anew among the survivors"
                 )
-            with contextlib.suppress(_NewLossError):
+            with contextlib.suppress(_NewlyLostError):
                 return evaluate()
         if hasattr(loader, "end"):  # Accelerate would still take it for the active loader
             loader.end()
@@ -70,7 +70,7 @@ def _leave_out(trainer: Any, absent: set[int]) -> Callable[[], None]:
             if num_gathers and trainer.args.batch_eval_metrics:  # it has counted some batches
                 refuse("evaluation with batch_eval_metrics", min(new))
             absent.update(new)
-            raise _NewLossError
+            raise _NewlyLostError
         num_gathers += 1
         return tree_map_only(torch.Tensor, lambda x: _without(x, absent, size), gathered)
 

@@ -52,8 +52,8 @@ _ESTIMATES = (
 
 
 @dataclass
-class _Loss:
-    """A lost host. Its name is empty until the launcher has given it."""
+class _LostHost:
+    """A host that the run has gone on without. Its name is empty until the launcher has given it."""
 
     ranks: list[int]
     reason: str
@@ -70,7 +70,7 @@ class _Loss:
 
 
 class GoingOn:
-    """One rank's part. It does nothing unless `run --hosts` and the method allow losses.
+    """One rank's part. It does nothing unless `run --hosts` and the method allow going on.
 
     Args:
         mailbox: leads to the launcher.
@@ -90,9 +90,9 @@ class GoingOn:
         self._rescue = rescue
         self._is_stopping = is_stopping
         self._file: File | None = None  # `go_on` on rank 0, while it decides
-        self._decider = Decider(self._may_go_on, self._on_loss)
+        self._decider = Decider(self._may_go_on, self._on_lost_host)
         self._left_out = LeftOut()
-        self._losses: list[_Loss] = []
+        self._lost_hosts: list[_LostHost] = []
         self._journal: Journal | None = None
         self._last_row: object = None
         self._steps = 0
@@ -145,9 +145,9 @@ class GoingOn:
             self._read_launcher()
             self._file = None
             self._tell(is_late=True)
-        if not self._losses:
+        if not self._lost_hosts:
             return ""
-        hosts = "; and without ".join(map(str, self._losses))
+        hosts = "; and without ".join(map(str, self._lost_hosts))
         text = f"Warning: the run went on without {hosts}. {_left_out_words(self._left_out.total)}."
         if self._has_estimated:
             text += " The script's later sums and gathers of single numbers were estimates."
@@ -164,13 +164,13 @@ class GoingOn:
             return False
         return all(hook.loops for hook in list(open_hooks)) and all(map(_goes_on, list(running)))
 
-    def _on_loss(self, ranks: list[int], reason: str) -> None:
+    def _on_lost_host(self, ranks: list[int], reason: str) -> None:
         loop = next(iter(list(running)), None)
         steps = self._steps + 1 if loop is None else loop.steps
         outlook = "The training is over, so no samples were left out"
         if loop is not None:
             outlook = self._outlook(loop, ranks)
-        self._losses.append(_Loss(ranks, reason, steps, outlook))
+        self._lost_hosts.append(_LostHost(ranks, reason, steps, outlook))
         self._rescue.on_going_on(reason)
 
     def _outlook(self, loop: Loop, ranks: list[int]) -> str:
@@ -208,26 +208,26 @@ class GoingOn:
 
     @property
     def _are_told(self) -> bool:
-        return all(loss.is_told for loss in self._losses)
+        return all(host.is_told for host in self._lost_hosts)
 
     def _read_launcher(self) -> None:
         for name, ranks, failure in self._mailbox.take_lost_hosts():
             reason = failure.message
             if not self._decider.lose(ranks, reason, failure.needs_lost_rank):
                 self._rescue.give_up(reason)
-            for loss in self._losses:
-                if loss.ranks[0] in ranks and not loss.is_told:
-                    loss.name, loss.reason = name, reason
+            for host in self._lost_hosts:
+                if host.ranks[0] in ranks and not host.is_told:
+                    host.name, host.reason = name, reason
 
     def _tell(self, is_late: bool) -> None:
-        for loss in list(self._losses):
-            is_due = is_late or loss.name or time.monotonic() > loss.time + _REASON_WAIT
-            if is_due and not loss.is_told:
-                loss.is_told = True
-                tell(f"the run goes on without {loss}. {loss.outlook}")
+        for host in list(self._lost_hosts):
+            is_due = is_late or host.name or time.monotonic() > host.time + _REASON_WAIT
+            if is_due and not host.is_told:
+                host.is_told = True
+                tell(f"the run goes on without {host}. {host.outlook}")
                 if self._journal is not None:
-                    who = loss.name or f"rank {loss.ranks[0]}"
-                    self._journal.mark(f"{who} lost", time.monotonic() - loss.time)
+                    who = host.name or f"rank {host.ranks[0]}"
+                    self._journal.mark(f"{who} lost", time.monotonic() - host.time)
         if self._has_estimated and self._are_told and not self._has_told_of_estimates:
             self._has_told_of_estimates = True
             tell(_ESTIMATES)

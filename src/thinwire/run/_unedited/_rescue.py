@@ -44,7 +44,7 @@ _WAITING_TURNS = round(5 / TURN)
 _STILL_TURNS = round(300 / TURN)
 """The same for standing at any one line. NCCL's waits show wherever a result is read."""
 
-_LOSS = "the script can't go on without the lost rank"
+_NEEDS_LOST_RANK = "the script can't go on without the lost rank"
 
 
 class _LostError(ThinwireError):
@@ -73,7 +73,7 @@ class Rescue:
         self.outlived = False
         self._passes = 0
         self._reason = ""
-        self._outlived_loss = ""
+        self._went_on_because = ""
         self._saving = threading.Lock()
         self._advice: list[str] = []
         self._has_saved = False
@@ -98,7 +98,7 @@ class Rescue:
 
     def on_going_on(self, reason: str) -> None:
         """The run goes on without a joiner. Any later failure may follow from that."""
-        self._outlived_loss = reason
+        self._went_on_because = reason
 
     def give_up(self, reason: str) -> None:
         """A joiner is lost, and the run doesn't go on without it."""
@@ -110,7 +110,7 @@ class Rescue:
         try:
             finish()
         except Exception as error:
-            if not self._follows_from_loss(error):
+            if not self._follows_from_lost_rank(error):
                 raise
             log.tolerated("the method's end", error)
             self.outlived = True
@@ -118,9 +118,9 @@ class Rescue:
 
     def save_after(self, error: BaseException | None) -> None:
         """Save the weights if this error comes from another rank's end."""
-        if error is not None and self._follows_from_loss(error):
+        if error is not None and self._follows_from_lost_rank(error):
             self.save()
-        elif isinstance(error, Exception) and self._outlived_loss:
+        elif isinstance(error, Exception) and self._went_on_because:
             self.save("the script has failed after a joiner was lost")
 
     def save_elsewhere(self, error: BaseException | None) -> None:
@@ -137,7 +137,7 @@ class Rescue:
         """Those that this rank of the first host has trained, and that still exist."""
         return [model for reference in self._models if (model := reference()) is not None]
 
-    def _follows_from_loss(self, error: BaseException) -> bool:
+    def _follows_from_lost_rank(self, error: BaseException) -> bool:
         if not self._watching or not isinstance(error, Exception):
             return False
         of_wire = PeerDiedError | WorkerFailedError | DeadlineError | RendezvousError
@@ -157,7 +157,7 @@ class Rescue:
         if not self._reason and (reason := self._mailbox.alone.read()):
             self._reason = reason
         if not self._reason:
-            meets = self._outlived_loss and is_meeting(script)
+            meets = self._went_on_because and is_meeting(script)
             self._num_waiting = self._num_waiting + 1 if meets else 0
             return self.exit if self._num_waiting >= _WAITING_TURNS else None
         if (frame := sys._current_frames().get(script)) is None:
@@ -182,15 +182,15 @@ class Rescue:
         try:
             if not self._script_ended:
                 self._save_and_advise()
-                again = f"the script waits for all ranks, but {self._outlived_loss}"
+                again = f"the script waits for all ranks, but {self._went_on_because}"
                 self._mailbox.tell_error(_LostError(self._reason or again))
             self._before_exit()
             sys.stdout.flush()
         finally:
             os._exit(0 if self._script_ended else 1)
 
-    def save(self, why: str = _LOSS) -> None:
-        """Save rank 0's weights, once. Any thread may call. Blocks."""
+    def save(self, why: str = "") -> None:
+        """Save rank 0's weights, once; by default for a lost rank. Any thread may call. Blocks."""
         with self._saving:
             if self._passes < 2 or rank() or self._has_saved:
                 return
@@ -221,12 +221,12 @@ def save_weights(model: Any, path: Path, why: str) -> str:
             continue
         is_beside = saved.parent == path.parent
         return (
-            f"{why}, so the weights of {kind} are saved in {saved}. To go on from them, "
+            f"{why or _NEEDS_LOST_RANK}, so the weights of {kind} are saved in {saved}. To go on from them, "
             + ("" if is_beside else f"move them to {path.parent}, ")
             + f"have the script call {line} before it trains, and start it with --send "
             f"{saved.name}. The optimizer and the schedule then begin anew, so prefer a recent "
             "checkpoint of the script, if it has one"
-            + (". Under `thinwire share`, joiners may leave" if why == _LOSS else "")
+            + ("" if why else ". Under `thinwire share`, joiners may leave")
         )
     return f"the weights of {kind} couldn't be saved in {path.parent} or elsewhere: {problem}"
 
