@@ -9,7 +9,6 @@ it leaves a verdict in the store for the others.
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 import socket
 import sys
@@ -45,6 +44,8 @@ from thinwire.wire._place import (
     local_rank,
     place_from_environment,
 )
+from thinwire.wire._waiting import meets_all_ranks
+from thinwire.wire._warning import warn
 from thinwire.wire.store import open_store, reachable_master
 
 __all__ = [
@@ -60,7 +61,6 @@ __all__ = [
 
 T = TypeVar("T")
 
-logger = logging.getLogger("thinwire.wire")
 
 _FAREWELL = 3.0
 _CONNECTING = 30.0
@@ -101,6 +101,7 @@ class Meeting:
     late_join: LateJoin | None = None
 
 
+@meets_all_ranks
 def meet(
     settings: Mapping[str, str],
     *,
@@ -143,6 +144,7 @@ def meet(
     return meeting
 
 
+@meets_all_ranks
 def meet_in(store: Store, place: Place, interface: str | None, deadline: float) -> Meeting:
     """As `meet`, in a store that all ranks have opened, and apart from the script's meetings."""
     notes = Notes(store, place)
@@ -155,6 +157,7 @@ Share = Callable[[str, bytes], list[bytes]]
 """Takes a topic and this rank's note on it, and waits for the notes of all ranks, by rank."""
 
 
+@meets_all_ranks
 def confer(
     store: Store,
     place: Place,
@@ -417,9 +420,9 @@ class _Rendezvous:
         size, cards = self._place.size, self._present()
         absent = ", ".join(str(r) for r in range(size) if r not in cards)
         if absent and not self._late and self._watch is None and min(cards) == self._place.rank:
-            logger.warning(
-                "rank %d has waited %.0f s for rank %s to join; %s started %d processes%s",
-                *(self._place.rank, elapsed, absent, self._place.launcher, size, self._hints()),
+            warn(
+                f"rank {self._place.rank} has waited {elapsed:.0f} s for rank {absent} to join; "
+                f"{self._place.launcher} started {size} processes{self._hints()}"
             )
 
     def _compare(self, cards: list[Contact]) -> None:
