@@ -46,6 +46,24 @@ HOSTS = (
 )
 """The files and folders of `hosts`. Each row may import itself and the rows above it."""
 
+LOOP = (
+    *("launch", "observer", "base", "data", "record", "core", "shared", "hooks", "auto"),
+    *("gradients", "public", "_position", "sharding", "pacing", "totals", "checkpoint", "ddp"),
+    *("batches", "dealing", "interface", "__init__"),
+)
+"""The files and folders of `loop`, lowest first."""
+
+UPWARD_IN_LOOP = {
+    "hooks/_muted.py: public": "a hook begins the loops of `distribute`, and `finish` ends hooks",
+    "hooks/_fallback.py: public": "it needs `rank` and `size`, which are released there",
+    "hooks/_buckets.py: auto": "a bare name gets the same settings on buckets as in a loop",
+    "shared/_own_loop.py: hooks": "`tw.evaluate` must also show the models that hooks train",
+}
+"""The imports that point upwards there, each with its reason."""
+
+PRIVATE = Path(__file__).with_name("private_imports.txt")
+"""Lists the private modules that other packages import."""
+
 RESERVED = {
     "torch.distributed": (
         "collectives/native.py",
@@ -136,6 +154,22 @@ def reserved(path: Path, text: str) -> list[str]:
     return found
 
 
+def private_modules(path: Path, text: str) -> list[str]:
+    """The private modules of other public packages that a file imports. A package that is private
+    as a whole, such as `_base`, is meant for all above it."""
+    modules = []
+    for _, name in imports(text, path):
+        top, package, *parts = name.split(".") if "." in name else (name, "")
+        if top != "thinwire" or package.startswith("_") or package == place(path):
+            continue
+        file = ROOT.joinpath(package, *parts)
+        if not (file.is_dir() or file.with_suffix(".py").exists()):  # a name in a module
+            parts = parts[:-1]
+        if any(part.startswith("_") for part in parts):
+            modules.append(".".join([package, *parts]))
+    return modules
+
+
 def work_in_cli(path: Path, text: str) -> list[str]:
     """What a file of the command line does beyond parsing and printing."""
     found = []
@@ -212,6 +246,38 @@ def test_no_modules_import_each_other():
         found = {name if name in files else name.rpartition(".")[0] for name in names}
         graph[module] = (found & files.keys()) - {module}
     assert set(TopologicalSorter(graph).static_order()) == set(files)
+
+
+def test_the_folders_of_the_loop_import_in_their_order():
+    upward_imports = set()
+    for path in (ROOT / "loop").rglob("*.py"):
+        file = path.relative_to(ROOT / "loop")
+        own = LOOP.index(file.parts[0].removesuffix(".py"))
+        for _, name in imports(path.read_text(), path):
+            if name.startswith("thinwire.loop.") and LOOP.index(part := name.split(".")[2]) > own:
+                upward_imports.add(f"{file.as_posix()}: {part}")
+    assert upward_imports == UPWARD_IN_LOOP.keys()
+
+
+def test_other_packages_import_only_the_listed_private_modules():
+    listed = [line for line in PRIVATE.read_text().splitlines() if not line.startswith("#")]
+    imported = {module for path in FILES for module in private_modules(path, path.read_text())}
+    assert sorted(imported) == listed
+
+
+@pytest.mark.parametrize(
+    ("text", "modules"),
+    [
+        ("from thinwire.methods._stream import Stream", ["methods._stream"]),
+        ("def f():\n    from thinwire.methods import _stream", ["methods._stream"]),
+        ("import thinwire.run._tasks.real", ["run._tasks.real"]),
+        ("from thinwire.methods.base import Method", []),
+        ("from thinwire._base.flat import Flat", []),
+        ("from thinwire.serve._own import x", []),
+    ],
+)
+def test_a_private_import_is_found_however_it_is_written(text: str, modules: list[str]):
+    assert private_modules(ROOT / "serve/job.py", text) == modules
 
 
 def test_other_packages_use_the_declared_interface_of_the_loop():

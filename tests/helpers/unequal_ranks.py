@@ -10,7 +10,7 @@ import torch.distributed as dist
 from framework_hosts import gathered, said
 from torch.nn.parallel import DistributedDataParallel
 
-from thinwire.loop.auto import _links
+from thinwire.loop.base import _links
 from thinwire.loop.core import _timing
 from thinwire.loop.core._timing import StepTimer
 from thinwire.loop.data._timing import LoadingClock

@@ -7,7 +7,7 @@ import sys
 import torch
 from torch import nn
 
-from thinwire.loop.hooks._wrappers import _LOADED, advice
+from thinwire.loop.base._wrappers import _LOADED, advice
 
 
 def pair() -> tuple[nn.Module, torch.optim.Optimizer]:

@@ -25,7 +25,7 @@ import thinwire as tw
 from thinwire.collectives import all_reduce
 from thinwire.compress.few_bits import from_e3m0, to_e3m0
 from thinwire.errors import InputError
-from thinwire.loop.auto import _links
+from thinwire.loop.base import _links
 from thinwire.loop.core._refuse import why_not_in_loops
 from thinwire.loop.core._timing import StepTimer
 from thinwire.methods import METHODS, load_method

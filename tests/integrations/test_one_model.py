@@ -35,8 +35,8 @@ from torch import nn
 from torch import save as imported_save
 
 import thinwire as tw
+from thinwire.loop.base._wrappers import alive
 from thinwire.loop.hooks import _checkpoints, _group
-from thinwire.loop.hooks._wrappers import alive
 from thinwire.loop.shared import _mean
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("on_hosts")]

@@ -50,7 +50,7 @@ def test_buckets_never_add_scaled_gradients_to_unscaled_ones(method):
 def test_a_slow_rank_logs_no_loss_of_zero_before_it_is_dealt_a_batch(monkeypatch):
     clock = itertools.count(step=1 + 3 * tw.rank())
     monkeypatch.setattr(StepTimer, "_busy", lambda _: next(clock))
-    monkeypatch.setattr("thinwire.loop.auto._links.time_all_reduce", lambda *_: (0.0, 0.0))
+    monkeypatch.setattr("thinwire.loop.base._links.time_all_reduce", lambda *_: (0.0, 0.0))
     trainer = trainer_for("auto", max_steps=2000, logging_steps=1, learning_rate=1e-5)
     trainer.add_callback(stop_after(10))
     trainer.train()

@@ -13,7 +13,8 @@ import torch
 
 import thinwire as tw
 from thinwire.cluster import Cluster, Node, Site
-from thinwire.loop.auto import _chooser, _links
+from thinwire.loop.auto import _chooser
+from thinwire.loop.base import _links
 from thinwire.loop.core import _timing
 from thinwire.loop.core._running import running
 from thinwire.loop.core._timing import StepTimer

@@ -17,9 +17,9 @@ from torch.nn.parallel import DistributedDataParallel
 import thinwire as tw
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.errors import InputError
+from thinwire.loop.base import _equalize
+from thinwire.loop.base._control import disconnect
 from thinwire.loop.core import _loop
-from thinwire.loop.core._control import disconnect
-from thinwire.loop.shared import _equalize
 from thinwire.testing.processes import run_processes
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow]

@@ -24,7 +24,7 @@ from torch.optim import lr_scheduler as lr
 from torch.utils.data import DataLoader, DistributedSampler
 
 import thinwire as tw
-from thinwire.loop.auto import _links
+from thinwire.loop.base import _links
 from thinwire.loop.core._timing import StepTimer
 from thinwire.loop.dealing._on_demand import Desk, Request
 from thinwire.loop.dealing._source import LoopCheck

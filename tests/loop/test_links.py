@@ -6,8 +6,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from thinwire.loop.auto import _links
-from thinwire.loop.auto._links import time_all_reduce
+from thinwire.loop.base import _links
+from thinwire.loop.base._links import time_all_reduce
 from thinwire.planner import quick_cluster
 from thinwire.wire.virtual import World
 

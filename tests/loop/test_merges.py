@@ -11,7 +11,8 @@ import torch
 from schedulefree import AdamWScheduleFree
 
 import thinwire as tw
-from thinwire.loop.auto import _links, _merges
+from thinwire.loop.auto import _merges
+from thinwire.loop.base import _links
 from thinwire.loop.core._running import running
 from thinwire.loop.core._timing import StepTimer
 from thinwire.methods import SSGD, Continuous

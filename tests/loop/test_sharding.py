@@ -28,7 +28,7 @@ from torch.utils.data import (
 
 import thinwire as tw
 from thinwire.errors import InputError
-from thinwire.loop.data._position import Position
+from thinwire.loop._position import Position
 from thinwire.loop.sharding import _Part
 
 Make = Callable[[], DataLoader]

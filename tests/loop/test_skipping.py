@@ -133,7 +133,7 @@ def steps_on_nan():
 def fast_link():
     """Within, `auto` finds the link so fast that it takes exact steps."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("thinwire.loop.auto._links.time_all_reduce", lambda *_: (1e-9, 1e-9))
+        patch.setattr("thinwire.loop.base._links.time_all_reduce", lambda *_: (1e-9, 1e-9))
         clock = itertools.count(step=10.0)
         patch.setattr(StepTimer, "_busy", lambda _: next(clock))
         yield

@@ -16,16 +16,16 @@ from thinwire._base.observing import tell
 from thinwire._base.torch_internals import mark_stepped
 from thinwire.checkpoints import Found, Ranks, Store, refuse_unsavable
 from thinwire.errors import InputError
-from thinwire.loop.core._catching_up import before_waiting, catch_up
-from thinwire.loop.core._extras import Randomness, has_state, inner, restore, state_of
-from thinwire.loop.core._loop import Loop
-from thinwire.loop.core._running import running, running_loop
-from thinwire.loop.core._settings import (
+from thinwire.loop.base._settings import (
     apply_settings,
     ignored_arguments,
     note_settings,
     settings_of,
 )
+from thinwire.loop.core._catching_up import before_waiting, catch_up
+from thinwire.loop.core._extras import Randomness, has_state, inner, restore, state_of
+from thinwire.loop.core._loop import Loop
+from thinwire.loop.core._running import running, running_loop
 from thinwire.loop.core._states import State
 from thinwire.loop.data._checks import warn_of_unequal
 from thinwire.loop.hooks._base import open_hooks

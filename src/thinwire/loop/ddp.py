@@ -14,7 +14,16 @@ from thinwire._base.advice import method_words, worded
 from thinwire._base.observing import tell
 from thinwire.errors import InputError
 from thinwire.loop.auto._bare import is_bare
-from thinwire.loop.core._control import Control
+from thinwire.loop.base._control import Control
+from thinwire.loop.base._wrappers import (
+    ddp_in,
+    group_of,
+    optimizers_of,
+    ranks_of,
+    release_frozen,
+    unwrapped,
+    why_unwrapped,
+)
 from thinwire.loop.core._refuse import SavedOnBuckets, Unsuited, refuse_sharded
 from thinwire.loop.data._checks import divided_data, warn_of_unequal
 from thinwire.loop.hooks._base import AbstractHook, Part, close_hooks, hook_of
@@ -32,15 +41,6 @@ from thinwire.loop.hooks._script import (
     carry_state,
     companion_hook,
     holds_all,
-)
-from thinwire.loop.hooks._wrappers import (
-    ddp_in,
-    group_of,
-    optimizers_of,
-    ranks_of,
-    release_frozen,
-    unwrapped,
-    why_unwrapped,
 )
 from thinwire.loop.launch import current_launch
 from thinwire.loop.public import choose_method, distribute, rank, size

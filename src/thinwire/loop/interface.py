@@ -3,13 +3,22 @@
 This is no part of thinwire's public API. `tests/test_layers.py` keeps the other packages to it.
 """
 
+from thinwire.loop.base._control import Control
+from thinwire.loop.base._generators import Generators
+from thinwire.loop.base._optimizer import OptimizerPatch, optimized
+from thinwire.loop.base._wrappers import (
+    alive,
+    ddp_in,
+    keep_frozen,
+    optimizers_of,
+    refresh_scaled_steps,
+    release_frozen,
+    unwrapped,
+)
 from thinwire.loop.batches._guards import single_numbers
 from thinwire.loop.batches._unequal import UnequalBatches
-from thinwire.loop.core._control import Control
-from thinwire.loop.core._generators import Generators
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._losses import nodes_behind
-from thinwire.loop.core._optimizer import OptimizerPatch, optimized
 from thinwire.loop.core._refuse import Unsuited
 from thinwire.loop.core._running import at_exit, running
 from thinwire.loop.core._schedulers import route_steps, schedule_length, steps_of
@@ -25,6 +34,7 @@ from thinwire.loop.data._schedule import Schedule, schedule_watchers, tell_sched
 from thinwire.loop.ddp import HookSettings, open_hook
 from thinwire.loop.dealing._by_rounds import ByRounds
 from thinwire.loop.dealing._dealer import Dealer, order_digest
+from thinwire.loop.dealing._left_out import LeftOut
 from thinwire.loop.dealing._loaders import DealtLoaders
 from thinwire.loop.dealing._on_demand import OnDemand
 from thinwire.loop.dealing._peers import Peers
@@ -42,15 +52,6 @@ from thinwire.loop.hooks._fallback import NO_OPTIMIZER, accept_fallback, check_w
 from thinwire.loop.hooks._group import end_with_one_model, equalize_by_group, group_rank, share
 from thinwire.loop.hooks._muted import LoopHook
 from thinwire.loop.hooks._waits import REMEDIES, between_rounds
-from thinwire.loop.hooks._wrappers import (
-    alive,
-    ddp_in,
-    keep_frozen,
-    optimizers_of,
-    refresh_scaled_steps,
-    release_frozen,
-    unwrapped,
-)
 from thinwire.loop.observer._calls import Collective, Forward, may_train
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
@@ -65,7 +66,6 @@ from thinwire.loop.record._journal import (
     method_name,
     num_samples,
 )
-from thinwire.loop.record._left_out import LeftOut
 from thinwire.loop.record._start import start_journal
 from thinwire.loop.sharding import ShardedLoader
 from thinwire.loop.shared._writes import items_in

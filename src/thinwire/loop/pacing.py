@@ -10,14 +10,14 @@ from functools import partial
 from typing import Any
 
 from thinwire.errors import InputError
-from thinwire.loop.core._control import AbstractGather
+from thinwire.loop.base._control import AbstractGather
+from thinwire.loop.base._settings import same_setting, settings_of
+from thinwire.loop.base._wrappers import unwrapped
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._running import running, running_loops
 from thinwire.loop.core._schedulers import route_steps, schedulers_for
-from thinwire.loop.core._settings import same_setting, settings_of
 from thinwire.loop.core._timing import StepTimer
 from thinwire.loop.hooks._base import open_hooks
-from thinwire.loop.hooks._wrappers import unwrapped
 from thinwire.loop.launch import current_launch
 from thinwire.methods import ADSP
 from thinwire.methods.rounds import DealsSteps

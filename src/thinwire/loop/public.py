@@ -19,8 +19,8 @@ from thinwire.errors import InputError
 from thinwire.loop.auto._bare import BareName, facts_of, is_bare
 from thinwire.loop.auto._chooser import Chooser
 from thinwire.loop.auto._merges import MergeCheck
+from thinwire.loop.base._control import connect_ranks
 from thinwire.loop.core._catching_up import allow_skipping
-from thinwire.loop.core._control import connect_ranks
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._refuse import (
     UnexchangedCheck,

@@ -26,7 +26,8 @@ from torch.utils.data import (
 
 from thinwire._base.observing import tell
 from thinwire.errors import InputError
-from thinwire.loop.core._generators import Generators, States
+from thinwire.loop._position import Cursor, Pass, Position
+from thinwire.loop.base._generators import Generators, States
 from thinwire.loop.data._checks import sharded_loaders
 from thinwire.loop.data._loaders import (
     Division,
@@ -35,7 +36,6 @@ from thinwire.loop.data._loaders import (
     order_generators,
     tell_epoch,
 )
-from thinwire.loop.data._position import Cursor, Pass, Position
 from thinwire.loop.data._reader import AbstractDatasetProxy, Reader, batch_indices
 from thinwire.loop.public import rank, size
 from thinwire.seeds import seed_for

@@ -16,7 +16,7 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
-from thinwire.loop.auto._links import time_all_reduce
+from thinwire.loop.base._links import time_all_reduce
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._schedulers import peak_of
 from thinwire.loop.core._steps import GradientRules

@@ -19,9 +19,9 @@ from functools import partial
 
 from thinwire._base.advice import method_words, worded
 from thinwire.loop.auto._drift import GradientSigns
-from thinwire.loop.auto._links import Link, spare_host_memory, time_link
 from thinwire.loop.auto._merges import MergeCheck
 from thinwire.loop.auto._reviews import Report, Reviews
+from thinwire.loop.base._links import Link, spare_host_memory, time_link
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._running import running
 from thinwire.loop.core._schedulers import peak_of

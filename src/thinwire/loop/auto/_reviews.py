@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from thinwire.loop.core._control import AbstractGather
+from thinwire.loop.base._control import AbstractGather
 
 _LEAST_STEPS = 16
 _LEAST_SECONDS = 1.0

@@ -18,9 +18,9 @@ from typing import Any
 import msgspec
 import torch
 
+from thinwire.loop.base._control import Control
 from thinwire.loop.batches._report import Report, Reporter
 from thinwire.loop.batches._sizes import Timing
-from thinwire.loop.core._control import Control
 from thinwire.loop.core._timing import StepTimer
 from thinwire.loop.hooks._base import AbstractHook
 from thinwire.loop.hooks._buckets import DDPHook

@@ -22,7 +22,7 @@ from torch.utils.data import Sampler
 
 from thinwire._base import log
 from thinwire._base.observing import one_line
-from thinwire.loop.core._generators import Generators
+from thinwire.loop.base._generators import Generators
 
 NO_RANK = "the loader's sampler doesn't divide the data by a rank that it holds"
 

@@ -25,7 +25,7 @@ from thinwire._base.flat import Flat, Layer
 from thinwire._base.phases import Phases
 from thinwire._base.torch_internals import mark_stepped
 from thinwire.errors import NonFiniteError
-from thinwire.loop.core._optimizer import OptimizerPatch, state_tensors
+from thinwire.loop.base._optimizer import OptimizerPatch, state_tensors
 from thinwire.loop.core._overlap import Overlap
 from thinwire.loop.core._states import Request, State
 from thinwire.loop.record._journal import Journal, Values

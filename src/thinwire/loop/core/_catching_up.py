@@ -29,8 +29,8 @@ import torch
 import torch.distributed as dist
 
 from thinwire._base.observing import tell
+from thinwire.loop.base._optimizer import state_tensors
 from thinwire.loop.core._loop import Loop
-from thinwire.loop.core._optimizer import state_tensors
 from thinwire.loop.core._states import State
 from thinwire.loop.core._unequal_lengths import ANSWER, WireJoin
 from thinwire.loop.observer._calls import Collective

@@ -12,7 +12,7 @@ from torch.nn.parallel import DataParallel, DistributedDataParallel
 from torch.utils.data import DataLoader
 
 from thinwire.errors import InputError
-from thinwire.loop.core._generators import Generators
+from thinwire.loop.base._generators import Generators
 from thinwire.runtime.frozen import unwrapped
 from thinwire.seeds import seed_for
 from thinwire.worker.replica import DeviceGenerator

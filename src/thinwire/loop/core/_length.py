@@ -11,9 +11,9 @@ from typing import Any
 
 from torch.optim import Optimizer
 
+from thinwire.loop.base._wrappers import alive
 from thinwire.loop.core._schedulers import schedule_length, schedulers_for, steps_of
 from thinwire.loop.data._timing import LoadingClock
-from thinwire.loop.hooks._wrappers import alive
 
 _WATCHED = 4
 """Steps after which a scheduler shows whether it counts steps or epochs."""

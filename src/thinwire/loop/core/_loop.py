@@ -41,11 +41,20 @@ from thinwire._base.flat import Flat
 from thinwire._base.observing import tell
 from thinwire._base.torch_internals import keep_versions, mark_stepped
 from thinwire.errors import InputError, ThinwireError
+from thinwire.loop.base._control import Control, LoopComm, disconnect
+from thinwire.loop.base._equalize import (
+    compare_models,
+    equalize,
+    rounds_alike,
+    send_missing,
+    start_rounding,
+)
+from thinwire.loop.base._optimizer import OptimizerPatch
+from thinwire.loop.base._settings import adopt, settings_of
+from thinwire.loop.base._wrappers import how_to_begin_again
 from thinwire.loop.core._body import LoopBody, ServedBody
-from thinwire.loop.core._control import Control, LoopComm, disconnect
 from thinwire.loop.core._global_step import GlobalStep
 from thinwire.loop.core._length import TrainingLength
-from thinwire.loop.core._optimizer import OptimizerPatch
 from thinwire.loop.core._overlap import Overlap
 from thinwire.loop.core._refuse import (
     ChangeDetector,
@@ -53,26 +62,17 @@ from thinwire.loop.core._refuse import (
     refuse_outside_rounds,
     refuse_wrapped,
 )
-from thinwire.loop.core._settings import adopt, settings_of
 from thinwire.loop.core._states import Request, State
 from thinwire.loop.core._steps import GradientRules, StepAgreement, takes_local_steps
 from thinwire.loop.core._unequal_lengths import AbstractJoin, start_join
 from thinwire.loop.core._unfreezing import can_unfreeze, refuse_unfreezing, take_in_unfrozen
 from thinwire.loop.data._checks import FirstBatchCheck, own_samples, watch_samplers
-from thinwire.loop.hooks._wrappers import how_to_begin_again
 from thinwire.loop.observer._calls import Forward, Kind, kind_of_pass
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
 from thinwire.loop.record._cost import ForwardCost
 from thinwire.loop.record._journal import Journal, Values, say
 from thinwire.loop.record._stats import Counts, Stats
-from thinwire.loop.shared._equalize import (
-    compare_models,
-    equalize,
-    rounds_alike,
-    send_missing,
-    start_rounding,
-)
 from thinwire.methods import Auto, Method
 from thinwire.methods.harm import Cautions
 from thinwire.runtime import MethodState, Runner

@@ -14,9 +14,9 @@ from thinwire._base.advice import method_words, worded
 from thinwire._base.flat import Flat
 from thinwire._base.torch_internals import in_ddp_forward, own_parameters
 from thinwire.errors import InputError
-from thinwire.loop.core._optimizer import optimized
-from thinwire.loop.core._settings import note_settings
-from thinwire.loop.hooks._wrappers import advice, remedy
+from thinwire.loop.base._optimizer import optimized
+from thinwire.loop.base._settings import note_settings
+from thinwire.loop.base._wrappers import advice, remedy
 from thinwire.methods import GradientCoding, Method
 from thinwire.methods.serving import Served
 

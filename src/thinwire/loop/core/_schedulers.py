@@ -14,7 +14,7 @@ from torch.optim.lr_scheduler import LambdaLR
 
 from thinwire._base.patching import Patch, patch
 from thinwire._base.torch_internals import inner_schedulers
-from thinwire.loop.hooks._wrappers import alive, unwrapped
+from thinwire.loop.base._wrappers import alive, unwrapped
 
 _LONGEST = 1 << 24
 

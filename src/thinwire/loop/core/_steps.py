@@ -12,7 +12,7 @@ import torch
 from thinwire._base.advice import method_words, worded
 from thinwire._base.flat import Flat, digest, is_finite
 from thinwire.errors import InputError, nearest
-from thinwire.loop.core._control import AbstractGather, Control, OwnGather
+from thinwire.loop.base._control import AbstractGather, Control, OwnGather
 from thinwire.methods import Method
 from thinwire.methods.serving import Served
 

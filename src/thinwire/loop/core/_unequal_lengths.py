@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from thinwire.errors import DeadlineError
-from thinwire.loop.core._settings import Settings
+from thinwire.loop.base._settings import Settings
 from thinwire.runtime.control import packed, unpacked
 from thinwire.wire._survivors import post_to_all
 from thinwire.wire.base import ANY, Comm

@@ -13,7 +13,7 @@ import torch
 from thinwire._base.advice import method_words, worded
 from thinwire._base.flat import Flat
 from thinwire.errors import InputError
-from thinwire.loop.core._optimizer import optimized
+from thinwire.loop.base._optimizer import optimized
 from thinwire.methods import Method
 from thinwire.worker import Worker
 

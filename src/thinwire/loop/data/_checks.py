@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from thinwire._base.advice import worded
 from thinwire._base.torch_internals import tree_leaves
-from thinwire.loop.core._control import AbstractGather, Control, LoopComm
+from thinwire.loop.base._control import AbstractGather, Control, LoopComm
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
 from thinwire.tasks.fingerprint import data_difference, data_fingerprint

@@ -11,7 +11,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from thinwire.errors import InputError
-from thinwire.loop.core._generators import EVERY, Generators
+from thinwire.loop.base._generators import EVERY, Generators
 
 
 def is_plain(loader: DataLoader[Any]) -> bool:

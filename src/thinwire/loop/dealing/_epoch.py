@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from torch.utils.data import BatchSampler
 
 from thinwire._base.observing import tell
-from thinwire.loop.core._settings import same_setting
+from thinwire.loop.base._settings import same_setting
 from thinwire.loop.dealing._dealer import Dealer, order_digest
 from thinwire.loop.dealing._schedule import Schedule
 from thinwire.loop.dealing._source import loop_place

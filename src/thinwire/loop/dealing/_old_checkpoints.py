@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from thinwire.loop.hooks._wrappers import alive
+from thinwire.loop.base._wrappers import alive
 
 _MARK = "thinwire.loop.dealing._schedule._note"
 

@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
+from thinwire.loop.base._settings import same_setting, settings_of
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._schedulers import route_steps
-from thinwire.loop.core._settings import same_setting, settings_of
 from thinwire.loop.dealing._old_checkpoints import step_restored
 from thinwire.loop.pacing import schedulers_of
 

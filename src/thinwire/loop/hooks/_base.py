@@ -15,10 +15,10 @@ from torch.nn.parallel import DistributedDataParallel
 
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.errors import InputError
-from thinwire.loop.core._control import Control, LoopComm, connect_ranks
+from thinwire.loop.base._control import Control, LoopComm, connect_ranks
+from thinwire.loop.base._wrappers import ranks_of
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._running import at_exit, running
-from thinwire.loop.hooks._wrappers import ranks_of
 from thinwire.loop.observer._model_hooks import members
 from thinwire.loop.record._journal import Journal, Values, say
 from thinwire.loop.shared._files import end_last_watch

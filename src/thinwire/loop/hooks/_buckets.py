@@ -37,19 +37,19 @@ from thinwire.compress.warmup import num_warmed
 from thinwire.errors import InputError, NonFiniteError, ThinwireError
 from thinwire.loop import public
 from thinwire.loop.auto._bare import facts_of
-from thinwire.loop.core._control import Control, LoopComm, connect_ranks, disconnect
+from thinwire.loop.base._control import Control, LoopComm, connect_ranks, disconnect
+from thinwire.loop.base._equalize import compare_models, send_missing
+from thinwire.loop.base._wrappers import group_of, ranks_of
 from thinwire.loop.core._length import TrainingLength
 from thinwire.loop.core._steps import check_scales
 from thinwire.loop.hooks._base import AbstractHook, count_trainings, open_hooks
 from thinwire.loop.hooks._beside import before_meeting
-from thinwire.loop.hooks._wrappers import group_of, ranks_of
 from thinwire.loop.launch import current_launch
 from thinwire.loop.observer._calls import Forward
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
 from thinwire.loop.record._journal import Training, Values, asked
 from thinwire.loop.record._start import start_journal
-from thinwire.loop.shared._equalize import compare_models, send_missing
 from thinwire.methods import SSGD, GTopK, Method, TopK
 from thinwire.methods._fitting import resumed_line
 from thinwire.methods.table import method_from_repr

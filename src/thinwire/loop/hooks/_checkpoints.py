@@ -27,18 +27,18 @@ from thinwire._base.patching import patch, substitute
 from thinwire._base.torch_internals import tree_leaves, tree_map_only
 from thinwire.checkpoints._files import read_file, write_file
 from thinwire.checkpoints.fingerprints import fingerprint
-from thinwire.loop.core._control import Control
+from thinwire.loop.base._control import Control
+from thinwire.loop.base._equalize import PIECE
+from thinwire.loop.base._wrappers import alive, asked_by_thinwire
 from thinwire.loop.core._refuse import SavedOnBuckets
 from thinwire.loop.hooks._base import AbstractHook, Part
 from thinwire.loop.hooks._checkpoint_files import complete_file, complete_folder, part_name
 from thinwire.loop.hooks._group import has_lost_a_rank, share
-from thinwire.loop.hooks._wrappers import alive, asked_by_thinwire
 from thinwire.loop.launch import current_launch
 from thinwire.loop.observer._calls import Forward
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._model_hooks import members
 from thinwire.loop.observer._observer import observer
-from thinwire.loop.shared._equalize import PIECE
 from thinwire.runtime.control import gather
 from thinwire.wire.base import Comm
 

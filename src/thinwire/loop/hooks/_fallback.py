@@ -19,15 +19,15 @@ from thinwire._base.advice import method_words, worded
 from thinwire._base.observing import tell
 from thinwire._base.torch_internals import DDP_IGNORED, inside_join
 from thinwire.errors import InputError
-from thinwire.loop.core._control import Control
-from thinwire.loop.core._optimizer import optimized
+from thinwire.loop.base._control import Control
+from thinwire.loop.base._equalize import equalize, named_weights
+from thinwire.loop.base._optimizer import optimized
+from thinwire.loop.base._wrappers import group_of, ranks_of
 from thinwire.loop.core._refuse import SavedOnBuckets, Unsuited, check
 from thinwire.loop.hooks._base import AbstractHook, hook_of, open_hooks
 from thinwire.loop.hooks._buckets import bucket_hook, has_other_hook
 from thinwire.loop.hooks._muted import LoopHook
-from thinwire.loop.hooks._wrappers import group_of, ranks_of
 from thinwire.loop.public import rank, size
-from thinwire.loop.shared._equalize import equalize, named_weights
 from thinwire.methods import SSGD, Auto, Method
 from thinwire.methods._fitting import Facts, fitted, fitted_line, resumed_line
 

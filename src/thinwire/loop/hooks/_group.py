@@ -20,7 +20,7 @@ from torch import nn
 from thinwire._backend.estimates import gather_objects, repeating_for_lost
 from thinwire._base.observing import tell
 from thinwire._base.system.files import replace
-from thinwire.loop.shared._equalize import (
+from thinwire.loop.base._equalize import (
     PIECE,
     PROGRESS_EVERY,
     Channel,

@@ -12,6 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from thinwire._base.torch_internals import tree_map_only
+from thinwire.loop.base._wrappers import mute, ranks_of, refresh_scaled_steps
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._refuse import SavedOnBuckets
 from thinwire.loop.core._steps import GradientRules
@@ -20,7 +21,6 @@ from thinwire.loop.hooks._beside import before_meeting, train_beside_others
 from thinwire.loop.hooks._buckets import by_buckets
 from thinwire.loop.hooks._reducer import free_buckets
 from thinwire.loop.hooks._waits import Waits
-from thinwire.loop.hooks._wrappers import mute, ranks_of, refresh_scaled_steps
 from thinwire.loop.observer._model_hooks import as_one_model
 from thinwire.loop.public import begin_loops, end_loops
 from thinwire.loop.record._journal import Values

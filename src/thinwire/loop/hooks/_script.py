@@ -17,21 +17,21 @@ from torch.optim import Optimizer
 
 from thinwire._base.torch_internals import inside_join
 from thinwire.errors import InputError
-from thinwire.loop.core._control import Control
-from thinwire.loop.core._optimizer import optimized, state_tensors
+from thinwire.loop.base._control import Control
+from thinwire.loop.base._equalize import equalize
+from thinwire.loop.base._optimizer import optimized, state_tensors
+from thinwire.loop.base._settings import adopt, settings_of
+from thinwire.loop.base._wrappers import alive, ddp_in, optimizers_of, release_frozen
 from thinwire.loop.core._refuse import Unsuited
-from thinwire.loop.core._settings import adopt, settings_of
 from thinwire.loop.hooks._base import AbstractHook, hook_of
 from thinwire.loop.hooks._checkpoints import KEY, ScriptCheckpoints
 from thinwire.loop.hooks._fallback import COMMUNICATES, check_optimizers, check_wrapper, fall_back
 from thinwire.loop.hooks._muted import LoopHook
-from thinwire.loop.hooks._wrappers import alive, ddp_in, optimizers_of, release_frozen
 from thinwire.loop.launch import current_launch
 from thinwire.loop.observer._calls import Forward
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._model_hooks import as_one_model
 from thinwire.loop.observer._observer import observer
-from thinwire.loop.shared._equalize import equalize
 from thinwire.methods import Auto, Method
 
 _MAX_RETURNS = 2

@@ -21,7 +21,7 @@ class Listener(Enum):
     STOPPING = "run/_stopping.py"  # saves them when the run is stopped, unless the script does
     SERVED = "serve/pacing.py"  # trains for a server
     OPTIMIZERS = "hooks/_script.py"  # follows the script's optimizers, and resumes their state
-    MUTING = "hooks/_wrappers.py"  # turns DDP's own exchange off
+    MUTING = "base/_wrappers.py"  # turns DDP's own exchange off
     BUCKETS = "hooks/_buckets.py"  # runs a method on DDP's buckets instead
     CHECKPOINTS = "hooks/_checkpoints.py"  # gathers the ranks' states for a framework's file
     WAITS = "hooks/_waits.py"  # tells ONE_MODEL of collectives, and says what they cost
@@ -36,7 +36,7 @@ class Listener(Enum):
     UNEQUAL = "batches/_unequal.py"  # gives them larger ones
     TIMING = "data/_timing.py"  # times and counts the batches of all loaders
     DATA = "data/_checks.py"  # warns of samplers and data that the ranks can't share
-    POSITION = "data/_position.py"  # knows where a loader of `tw.shard` is to resume
+    POSITION = "_position.py"  # knows where a loader of `tw.shard` is to resume
     RECORD = "record/_journal.py"  # counts samples and waits, for the progress and the report
 
 

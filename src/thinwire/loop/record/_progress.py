@@ -19,7 +19,7 @@ import torch
 from thinwire._backend.connections import METER
 from thinwire._base.observing import tell
 from thinwire._base.printing import printable
-from thinwire.loop.auto._links import time_all_reduce
+from thinwire.loop.base._links import time_all_reduce
 from thinwire.loop.launch import Ending, current_launch
 from thinwire.loop.observer._calls import Collective
 from thinwire.loop.observer._listeners import Listener

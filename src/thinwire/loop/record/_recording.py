@@ -27,7 +27,7 @@ from thinwire._base.observing import LastingStream, Observer
 from thinwire._base.printing import guarded
 from thinwire.energy.ranks import RankMeter, energy_fields
 from thinwire.errors import InputError
-from thinwire.loop.core._control import Control
+from thinwire.loop.base._control import Control
 from thinwire.loop.launch import current_launch
 from thinwire.loop.record._journal import Asked, Sink, Training, method_name
 from thinwire.methods import Method

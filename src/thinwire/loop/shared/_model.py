@@ -10,8 +10,8 @@ import torch
 from torch import nn
 
 from thinwire.checkpoints.fingerprints import checksums, fingerprint
+from thinwire.loop.base._equalize import digests_of
 from thinwire.loop.core._loop import Loop
-from thinwire.loop.shared._equalize import digests_of
 from thinwire.loop.shared._mean import Mean, Weights
 from thinwire.methods import Method
 from thinwire.methods._stream import last_jump

@@ -17,13 +17,7 @@ import torch
 from torch import nn
 
 from thinwire.checkpoints.fingerprints import fingerprint
-from thinwire.loop.core._catching_up import before_waiting
-from thinwire.loop.core._loop import Loop
-from thinwire.loop.core._running import running
-from thinwire.loop.hooks._base import open_hooks
-from thinwire.loop.observer._listeners import Listener
-from thinwire.loop.observer._observer import observer
-from thinwire.loop.shared._equalize import (
+from thinwire.loop.base._equalize import (
     channel_of,
     equalize,
     find_differing,
@@ -31,6 +25,12 @@ from thinwire.loop.shared._equalize import (
     send_missing,
     tensors_in,
 )
+from thinwire.loop.core._catching_up import before_waiting
+from thinwire.loop.core._loop import Loop
+from thinwire.loop.core._running import running
+from thinwire.loop.hooks._base import open_hooks
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._observer import observer
 from thinwire.loop.shared._files import end_last_watch, watch_files
 from thinwire.loop.shared._mean import Weights, find_mean
 from thinwire.loop.shared._model import Swap

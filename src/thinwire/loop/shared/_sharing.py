@@ -38,15 +38,15 @@ from thinwire._base.fibers import inside_backward
 from thinwire._base.observing import tell
 from thinwire._base.patching import substitute, this_thread
 from thinwire._base.torch_internals import version
+from thinwire.loop.base._equalize import equalize
+from thinwire.loop.base._wrappers import asked_by_thinwire
 from thinwire.loop.core._catching_up import caught_up, wake_waiting, when_woken
 from thinwire.loop.core._loop import Loop
-from thinwire.loop.hooks._wrappers import asked_by_thinwire
 from thinwire.loop.launch import current_launch
 from thinwire.loop.observer._calls import Forward, Kind
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._model_hooks import add_state_dict_hook
 from thinwire.loop.observer._observer import observer
-from thinwire.loop.shared._equalize import equalize
 from thinwire.loop.shared._mean import (
     AveragingService,
     Mean,

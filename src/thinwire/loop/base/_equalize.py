@@ -15,7 +15,7 @@ from thinwire._base.rounding import round_alike, rounding, rounding_warning
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.collectives._surviving import broadcast_to_survivors
 from thinwire.errors import InputError
-from thinwire.loop.core._control import Control
+from thinwire.loop.base._control import Control
 from thinwire.runtime.frozen import note_origin
 from thinwire.units import format_size, format_time
 

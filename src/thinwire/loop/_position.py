@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from thinwire.loop.core._generators import States
+from thinwire.loop.base._generators import States
 from thinwire.loop.core._running import running
 from thinwire.loop.hooks._base import open_hooks
 from thinwire.loop.observer._calls import may_train

@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 
 from thinwire._base.advice import worded
 from thinwire._base.torch_internals import DDP_IGNORED
-from thinwire.loop.core._optimizer import optimized
+from thinwire.loop.base._optimizer import optimized
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
 

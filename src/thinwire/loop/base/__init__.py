@@ -1,0 +1,1 @@
+"""What a loop and its features are built from. Nothing here knows a `Loop`."""
