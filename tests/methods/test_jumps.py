@@ -41,7 +41,7 @@ def train(fed, monkeypatch):
     monkeypatch.setattr(_stream, "tell", lines.append)
     monkeypatch.setattr(_stream, "agree_on_jump", counting)
 
-    def run(edit, seconds=(1.0, 1.3), masks=None, after=lambda *_: None):
+    def run(edit, seconds=(1.0, 1.3), masks=None, after=lambda *_: None, restart=None):
         size = len(seconds)
         plan = Plan(shares=(1,) * size, steps=STEPS, speeds=(1.0,) * size, evaluate_at="call")
 
@@ -51,6 +51,9 @@ def train(fed, monkeypatch):
             body.params.copy_(START)
             body.place = Place(0)
             w, history, next_batch = Worker(comm, body), [], body.next_batch
+            if restart is not None:
+                body.params.copy_(restart.weights[rank])
+                w.resume(1, {"theta": restart.theta.clone()})
 
             def between_steps(step, stream):
                 edit(rank, step, body.params)
@@ -162,6 +165,23 @@ def test_a_second_load_before_the_ranks_have_agreed_on_the_first_counts(train):
 
     for history in train(edit).histories:
         assert distance(history[23:], LOADED) < DRIFT
+
+
+@pytest.mark.parametrize("is_first_step_skipped", [False, True])
+def test_a_restart_takes_no_unmerged_average_for_an_edit(train, is_first_step_skipped):
+    """Rank 0 has yet to merge the first update of weights that began at zero, and doesn't train."""
+    masks = [torch.ones(NUMEL), torch.ones(NUMEL)]
+    masks[0][:500] = 0
+    theta = START.clone()
+    theta[:500] = 0.001
+    weights = [theta * masks[0], theta]
+
+    def skip(rank, steps, params):
+        if steps == 1 and is_first_step_skipped:
+            params.copy_(weights[rank])
+
+    restart = SimpleNamespace(theta=theta, weights=weights)
+    assert train(lambda *_: None, masks=masks, after=skip, restart=restart).num_jumps == 0
 
 
 def lookahead(every, pace):

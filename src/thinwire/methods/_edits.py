@@ -79,6 +79,8 @@ class EditWatch:
     def assume_left(self, params_P: torch.Tensor) -> None:
         """Take these weights for those that were left to the script before the first step."""
         self._left = self._sample(params_P)
+        # A weight that began at zero may still be so here, while another rank has trained it.
+        self._was_pruning = True
 
     def find_edit(self, comm: Comm, params_P: torch.Tensor, usual_steps: int) -> Edit:
         """What the script has done before the step that the optimizer has just taken.
@@ -110,6 +112,8 @@ class EditWatch:
         if may_prune and (after_LS[is_zeroed_LS] == 0).float().mean() > 0.5:
             return Edit.PRUNING
         step_L = self._usual_step(comm, _distance(after_LS, began_LS))
+        if not (self._steps or step_L.any()):  # what `assume_left` has given is never exact
+            return Edit.SMALL
         # The few sampled weights of a layer may not have moved, as in an embedding.
         is_large_L = edit_L > usual_steps * step_L.clamp(min=float(step_L.mean()))
         return Edit.LARGE if (is_large_L & is_unusual_L).any() else Edit.SMALL
