@@ -14,7 +14,7 @@ from thinwire.collectives._surviving import SurvivingSum
 from thinwire.errors import PeerDiedError
 from thinwire.runtime.control import share
 from thinwire.testing.processes import Ended, run_processes
-from thinwire.wire._lost import Decider, allow_losses
+from thinwire.wire._lost import Decider, allow_lost_hosts
 from thinwire.wire._transport import Transport
 from thinwire.wire.sockets import connect
 
@@ -63,7 +63,7 @@ def refusal(function, *args):
 
 
 def collectives(rank, size):
-    allow_losses(Decider(lambda: True, lambda *_: None))
+    allow_lost_hosts(Decider(lambda: True, lambda *_: None))
     dist.init_process_group("gloo")
     pair, with_lost = dist.new_group([0, 1]), dist.new_group([0, 2])
     noted, seen = [], {}
@@ -116,7 +116,7 @@ def test_survivors_get_equal_estimates_and_nothing_in_place_of_a_lost_ranks_data
 
 
 def exchanges(rank, size):
-    allow_losses(Decider(lambda: True, lambda *_: None))
+    allow_lost_hosts(Decider(lambda: True, lambda *_: None))
     with connect(may_lose=True) as comm:
         share(comm, None, "start")
         if rank == 2:  # a value, and all but the ring's last part, so that rank 1 has the sum
@@ -134,7 +134,7 @@ def test_a_sum_that_breaks_off_is_repeated_and_a_host_is_lost_with_all_its_ranks
 
 
 def needed_by_a_joiner(rank, size, is_copied):
-    allow_losses(Decider(lambda: True, lambda *_: None))
+    allow_lost_hosts(Decider(lambda: True, lambda *_: None))
     with connect(may_lose=True) as comm:
         share(comm, None, "start")
         if rank == 2:
@@ -157,7 +157,7 @@ def test_a_survivor_that_needs_the_lost_ranks_values_is_not_lost_too(is_copied):
 
 
 def never_summed(rank, size, goes_on):
-    allow_losses(Decider(lambda: goes_on, lambda *_: None))
+    allow_lost_hosts(Decider(lambda: goes_on, lambda *_: None))
     with connect(may_lose=True) as comm:
         share(comm, None, "start")
         if rank == 2:

@@ -13,7 +13,7 @@ from unequal_ranks import Rows, unequal, wrapped
 import thinwire as tw
 from thinwire._backend.estimates import repeating_for_lost
 from thinwire.testing.processes import run_processes
-from thinwire.wire._lost import Decider, allow_losses
+from thinwire.wire._lost import Decider, allow_lost_hosts
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow]
 
@@ -58,7 +58,7 @@ LOSSES = {
 
 def host(rank, size, name):
     """Returns the distance of each step after the takeover from DDP's, over the size of that."""
-    allow_losses(Decider(lambda: True, lambda *_: None))
+    allow_lost_hosts(Decider(lambda: True, lambda *_: None))
     dist.init_process_group("gloo")
     data = Rows(BATCH * size * STEPS)
     samplers = [DistributedSampler(data, size, other) for other in range(size)]

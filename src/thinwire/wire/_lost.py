@@ -135,15 +135,15 @@ class Decider:
 _decider: Decider | None = None
 
 
-def allow_losses(decider: Decider | None) -> None:
+def allow_lost_hosts(decider: Decider | None) -> None:
     """Let the connections that this process opens from now on outlive a host, or with None no
     longer. All ranks call, and only rank 0's decider is asked."""
     global _decider
     _decider = decider
 
 
-def losses_are_allowed() -> bool:
-    """Whether `allow_losses` holds."""
+def lost_hosts_are_allowed() -> bool:
+    """Whether `allow_lost_hosts` holds."""
     return _decider is not None
 
 

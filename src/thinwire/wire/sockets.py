@@ -30,7 +30,7 @@ from thinwire.errors import DeadlineError, InputError
 from thinwire.wire._channel import Channel, encode_packet, head_of, outlasting_silence
 from thinwire.wire._deadlock import ScriptWatch
 from thinwire.wire._loop import Waiter
-from thinwire.wire._lost import ALL, FailureKind, losses_are_allowed, needs_lost_rank
+from thinwire.wire._lost import ALL, FailureKind, lost_hosts_are_allowed, needs_lost_rank
 from thinwire.wire._place import is_invited, outlasting_downloads
 from thinwire.wire._task import Run, SocketTask
 from thinwire.wire._transport import Endpoint, Loss, Transport
@@ -110,7 +110,7 @@ def connect(
         keep_freed_memory()
     deadline = outlasting_silence(deadline)
     common = {"losses": losses, "number of servers": str(num_servers)}
-    may_lose = may_lose and losses_are_allowed()
+    may_lose = may_lose and lost_hosts_are_allowed()
     meeting = meet(
         {**common, **(expected or {})},
         interface=interface,
@@ -136,7 +136,7 @@ def open_for_tasks(meeting: Meeting, meter: Meter, warn_after: float) -> SocketC
     It leaves SIGTERM to the script's own run, and it adds its traffic to `meter`.
     """
     deadline = outlasting_silence(300.0)
-    transport = Transport(meeting, 0, "strict", 1 << 62, deadline, losses_are_allowed())
+    transport = Transport(meeting, 0, "strict", 1 << 62, deadline, lost_hosts_are_allowed())
     endpoint = transport.endpoints[transport.rank]
     endpoint.meter = meter
     comm = SocketComm(Run(transport, deadline, warn_after, None, None, None), endpoint)

@@ -13,7 +13,7 @@ from thinwire._backend.estimates import refuse, repeating_for_lost
 from thinwire._base.observing import tell
 from thinwire._base.patching import patch, substitute
 from thinwire._base.torch_internals import tree_map_only
-from thinwire.wire._lost import losses_are_allowed
+from thinwire.wire._lost import lost_hosts_are_allowed
 
 _SHARD = "accelerate.data_loader.BatchSamplerShard"
 
@@ -29,7 +29,7 @@ def evaluate_among_survivors(
     trainer: Any, loader: Any, is_prediction: bool, evaluate: Callable[[], Any]
 ) -> Any:
     """Run an evaluation loop, and again from its start if a rank is lost meanwhile. Blocks."""
-    if not losses_are_allowed():
+    if not lost_hosts_are_allowed():
         return evaluate()
     shard = getattr(loader, "batch_sampler", None)
     can_divide = type(shard).__name__ == "BatchSamplerShard" and not getattr(

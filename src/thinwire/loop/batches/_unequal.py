@@ -49,7 +49,7 @@ from thinwire.loop.hooks._buckets import has_other_hook
 from thinwire.loop.hooks._fallback import spans_run
 from thinwire.loop.launch import current_launch
 from thinwire.loop.public import rank, size
-from thinwire.wire._lost import losses_are_allowed
+from thinwire.wire._lost import lost_hosts_are_allowed
 from thinwire.wire._survivors import lost_ranks
 
 _OUTPUT = "an output of the model that thinwire trains"
@@ -217,7 +217,7 @@ class UnequalBatches:
 
     def _on_end(self) -> None:
         """With equal batches for good, the script's steps needn't pay for any watching."""
-        if not (self.trial.has_begun or losses_are_allowed()) and self._parts is None:
+        if not (self.trial.has_begun or lost_hosts_are_allowed()) and self._parts is None:
             self._is_on = False
             self.undo.close()
 
@@ -297,14 +297,14 @@ class UnequalBatches:
         if balancer is None or row is None:
             return
         is_reported = balancer.is_active and self._is_own_loss
-        if not (is_reported or losses_are_allowed()):
+        if not (is_reported or lost_hosts_are_allowed()):
             return
         # The script may sum its loss over the ranks in place, before the backward pass or after it.
         earlier = (value for number, value in overwritten if number.data_ptr() == loss.data_ptr())
         own_loss = next(earlier, loss).clone()
         if is_reported:
             balancer.reporter.on_loss(own_loss)
-        if losses_are_allowed():
+        if lost_hosts_are_allowed():
             balancer.grown_loss.add(row, balancer.hook.comm.rank, own_loss)
 
     def _keep_value(self, tensor: object) -> None:

@@ -51,7 +51,7 @@ class LeftOut:
         self._batches.append((step, sizes))
         self._count += sum(sizes[r] for r, last in list(self._last_steps.items()) if step > last)
 
-    def on_loss(self, loop: Loop, ranks: Sequence[int]) -> int:
+    def on_lost(self, loop: Loop, ranks: Sequence[int]) -> int:
         """These ranks are lost. Returns their samples that are left out. Any thread calls."""
         count = 0
         for rank in ranks:

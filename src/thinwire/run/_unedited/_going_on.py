@@ -39,7 +39,7 @@ from thinwire.methods._going_on import goes_on
 from thinwire.report.words import join_words
 from thinwire.run._unedited._mailbox import File, Job, Mailbox
 from thinwire.run._unedited._rescue import Rescue
-from thinwire.wire._lost import Decider, allow_losses
+from thinwire.wire._lost import Decider, allow_lost_hosts
 
 _REASON_WAIT = 3.0
 """Seconds for which the line waits for the launcher's reason, which says more than a closed
@@ -102,7 +102,7 @@ class GoingOn:
         self._pid = os.getpid()
         if not mailbox.may_go_on or not goes_on(load_method(method)):
             return
-        allow_losses(self._decider)
+        allow_lost_hosts(self._decider)
         patch_everywhere("torch.distributed", ("all_gather_object", "gather_object"), _gather)
         if rank() == 0:
             self._file = mailbox.go_on
@@ -174,7 +174,7 @@ class GoingOn:
         self._rescue.on_going_on(reason)
 
     def _outlook(self, loop: Loop, ranks: list[int]) -> str:
-        count = self._left_out.on_loss(loop, ranks)
+        count = self._left_out.on_lost(loop, ranks)
         if (desk := self._left_out.desk) is not None:
             obstacle = "the script needs equally many steps on all ranks" * desk.is_even
         elif self.unequal is None:

@@ -71,7 +71,7 @@ from thinwire.split.unedited import (
     save_splits,
     suggest_split,
 )
-from thinwire.wire._lost import losses_are_allowed, needs_lost_rank
+from thinwire.wire._lost import lost_hosts_are_allowed, needs_lost_rank
 from thinwire.wire.rendezvous import local_rank, place_from_environment
 
 SPLIT = "split"
@@ -209,7 +209,7 @@ def run_with_method(program: Program, method: str | None, **options: Any) -> int
         end_loops(list(running), error)
         if watch.stopping.is_asked and isinstance(error, _OF_A_STOP):
             return _STOPPED  # the launcher says why, and once
-        if isinstance(error, Exception) and rank() and losses_are_allowed():
+        if isinstance(error, Exception) and rank() and lost_hosts_are_allowed():
             # Or the backend would say goodbye at exit, and the others couldn't count it as lost.
             sys.last_value = error
         if is_told:
