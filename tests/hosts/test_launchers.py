@@ -162,10 +162,9 @@ mailbox = Mailbox.of_rank()
 if mailbox.rank == 0:
     mailbox.go_on.write()
     print("training", flush=True)
-    while not mailbox.has_lost_hosts():
+    while not mailbox.all_lost():
         time.sleep(0.05)
-    [(name, ranks, failure)] = mailbox.take_lost_hosts()
-    print("lost", name, ranks, failure.needs_lost_rank, failure.message)
+    print("lost", *mailbox.all_lost()[0].read())
 else:
     while not os.path.exists("fail"):
         time.sleep(0.05)
@@ -182,7 +181,7 @@ def test_rank_0_learns_whether_a_joiner_has_failed_for_lack_of_a_lost_rank(pc, n
     b.join(a.host("t.py", needs_lost_rank))
     a.wait_for("(?m)^training")
     (b.received / "fail").touch()
-    a.ends_with(0, f"lost b [1] {needs_lost_rank} rank 1 on b failed: KeyError: 75")
+    a.ends_with(0, f"lost b [1] rank 1 on b failed: KeyError: 75 {needs_lost_rank}")
 
 
 def knock(invitation, data):

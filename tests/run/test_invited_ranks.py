@@ -22,6 +22,7 @@ import glob, json, os, random, time, numpy, torch, torch.distributed as dist
 from pathlib import Path
 from torch.utils.data import DataLoader, DistributedSampler, random_split
 from thinwire.run._unedited import _rescue
+from thinwire.run._unedited._mailbox import Mailbox
 _rescue._WAITING_TURNS = 5
 rank = int(os.environ["RANK"])
 def report(**values): Path("report.json").write_text(json.dumps(values))
@@ -150,7 +151,7 @@ for _ in DataLoader(rows, 4, sampler=DistributedSampler(rows)):
     assert "the ranks number their labels differently" in output
 
 
-SLEEPS = "Path('../alone').write_text('b is silent'); time.sleep(300)"
+SLEEPS = "Mailbox.of_rank().alone.write('b is silent'); time.sleep(300)"
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ from thinwire.hosts._messages import MAX_PROCESSES, Ready, Start
 from thinwire.hosts._ranks.tunnel import LOOPBACK
 from thinwire.run._unedited._disk import full_disk
 from thinwire.run._unedited._mailbox import TIME_TO_SAVE, Failure, Mailbox
-from thinwire.run._unedited.restart import discard_record, remove_empty_folder
+from thinwire.run._unedited.restart import clean_run_folder
 from thinwire.wire._address import host_id
 from thinwire.wire._place import TLS
 from thinwire.wire.keys import TOKEN, TOKEN_FILE, Keys
@@ -275,7 +275,7 @@ class Ranks:
     def _kill(self) -> None:
         for tree in self._trees:
             tree.kill()
-        remove_empty_folder(self.mailbox)
+        clean_run_folder(self.mailbox, discard=False)
         self._scratch.remove()
         remove_abandoned()  # the folders of ranks that were killed
 
@@ -284,7 +284,7 @@ class Ranks:
         checkpoint, from which the next attempt would resume."""
         for tree in self._trees:
             tree.kill()
-        discard_record(self.mailbox)
+        clean_run_folder(self.mailbox, discard=True)
 
     @property
     def done(self) -> bool:
@@ -301,10 +301,11 @@ class Ranks:
         """Whether the training could go on without a joiner. Only the first host knows."""
         return self.mailbox.go_on.exists() and self.first_runs
 
-    def go_on_without(self, host: int, failure: Failure) -> None:
+    def go_on_without(self, host: int, error: EndedError) -> None:
         """Have the ranks go on without those of a lost joiner."""
         start = self._placement.start
-        self.mailbox.tell_lost_host(start.names[host], _ranks_of(start, host), failure)
+        ranks = list(_ranks_of(start, host))
+        self.mailbox.lost(host).write([start.names[host], ranks, str(error), error.needs_lost_rank])
 
     def finish_alone(self) -> bool:
         """Wait for this host's first rank, which saves if it can't go on. Whether it ended well."""
@@ -323,7 +324,8 @@ class Ranks:
         for number, tree in zip(self._numbers, self._trees, strict=True):
             code = tree.process.poll()  # first, or a rank could report and end in between
             rank = f"rank {number} on {start.names[start.host]}"
-            if failure := self.mailbox.failure(number):
+            if fields := self.mailbox.error(number).read():
+                failure = Failure(*fields)
                 return failure._replace(message=f"{rank} failed: {failure.message}")
             if code:
                 text = f"{rank} {describe_exit(code)}{memory_hint(code)}"

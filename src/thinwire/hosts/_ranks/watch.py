@@ -17,7 +17,6 @@ from thinwire.hosts._channel import Channel, EndedError, LeftError
 from thinwire.hosts._files.listing import counted
 from thinwire.hosts._messages import Again, Alive, Done, Note, Start
 from thinwire.hosts._ranks.ranks import Ranks, TerminatedError, signal_behind
-from thinwire.run._unedited._mailbox import Failure
 
 NOTICE = 10.0
 """Seconds of silence after which the user is told."""
@@ -152,13 +151,14 @@ class Watch:
             channel.end(str(error))
         self._say(f"{error}\nthis machine finishes alone if the training is over, or else saves")
         if not self._ranks.finish_alone():
-            error.exit_code = (self._ranks.failure() or Failure("")).exit_code
+            failure = self._ranks.failure()
+            error.exit_code = failure.exit_code if failure else 1
             raise error
 
     def _go_on_without(self, channel: Channel, error: EndedError) -> None:
         """Rank 0 says so on this host, since it knows which samples are left out."""
         reason = str(error)
-        self._ranks.go_on_without(self._hosts[channel], Failure(reason, 1, error.needs_lost_rank))
+        self._ranks.go_on_without(self._hosts[channel], error)
         log.said(reason)
         self._running.remove(channel)
         self._channels.remove(channel)

@@ -53,7 +53,7 @@ _ESTIMATES = (
 
 @dataclass
 class _LostHost:
-    """A host that the run has gone on without. Its name is empty until the launcher has given it."""
+    """A lost host. Its name is empty until the launcher has given it."""
 
     ranks: list[int]
     reason: str
@@ -76,19 +76,15 @@ class GoingOn:
         mailbox: leads to the launcher.
         method: the name that `--method` gives, or "auto".
         rescue: keeps the weights where the script can't go on after all.
-        is_stopping: whether the run is being stopped, so that an ending joiner isn't lost.
 
     Attributes:
         unequal: gives a lost rank's samples to the others; None with equal batches.
     """
 
-    def __init__(
-        self, mailbox: Mailbox, method: str, rescue: Rescue, is_stopping: Callable[[], bool]
-    ):
+    def __init__(self, mailbox: Mailbox, method: str, rescue: Rescue):
         self.unequal: UnequalBatches | None = None
         self._mailbox = mailbox
         self._rescue = rescue
-        self._is_stopping = is_stopping
         self._file: File | None = None  # `go_on` on rank 0, while it decides
         self._decider = Decider(self._may_go_on, self._on_lost_host)
         self._left_out = LeftOut()
@@ -159,7 +155,7 @@ class GoingOn:
 
     def _may_go_on(self) -> bool:
         is_on_trial = self.unequal is not None and self.unequal.trial.is_on
-        is_over = self._file is None or self._is_stopping()
+        is_over = self._file is None or self._mailbox.stop.exists()  # a stopped joiner isn't lost
         if not self._is_suited or not self._steps or is_on_trial or is_over:
             return False
         return all(hook.loops for hook in list(open_hooks)) and all(map(_goes_on, list(running)))
@@ -193,27 +189,31 @@ class GoingOn:
     def _look(self) -> Job | None:
         if (file := self._file) is None:
             return None
-        has_news = self._may_go_on() != file.exists() or self._mailbox.has_lost_hosts()
-        has_lines = self._has_estimated != self._has_told_of_estimates or not self._are_told
+        has_news = self._may_go_on() != file.exists() or self._mailbox.all_lost()
+        are_told = all(host.is_told for host in self._lost_hosts)
+        has_lines = self._has_estimated != self._has_told_of_estimates or not are_told
         return self._update if has_news or has_lines else None
 
     def _update(self) -> None:
         with self._telling:
             if (file := self._file) is None:
                 return
-            with contextlib.suppress(OSError):
-                file.write() if self._may_go_on() else file.remove()
+            if self._may_go_on():
+                file.write()
+            else:
+                with contextlib.suppress(OSError):
+                    file.remove()
             self._read_launcher()
             self._tell(is_late=False)
 
-    @property
-    def _are_told(self) -> bool:
-        return all(host.is_told for host in self._lost_hosts)
-
     def _read_launcher(self) -> None:
-        for name, ranks, failure in self._mailbox.take_lost_hosts():
-            reason = failure.message
-            if not self._decider.lose(ranks, reason, failure.needs_lost_rank):
+        for file in self._mailbox.all_lost():
+            if (news := file.read()) is None:
+                continue
+            with contextlib.suppress(OSError):  # the decider ignores a repeated report
+                file.remove()
+            name, ranks, reason, needs_lost_rank = news
+            if not self._decider.lose(ranks, reason, needs_lost_rank):
                 self._rescue.give_up(reason)
             for host in self._lost_hosts:
                 if host.ranks[0] in ranks and not host.is_told:
@@ -228,7 +228,8 @@ class GoingOn:
                 if self._journal is not None:
                     who = host.name or f"rank {host.ranks[0]}"
                     self._journal.mark(f"{who} lost", time.monotonic() - host.time)
-        if self._has_estimated and self._are_told and not self._has_told_of_estimates:
+        are_told = all(host.is_told for host in self._lost_hosts)
+        if self._has_estimated and are_told and not self._has_told_of_estimates:
             self._has_told_of_estimates = True
             tell(_ESTIMATES)
 

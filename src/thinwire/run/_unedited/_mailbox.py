@@ -9,11 +9,11 @@ A stop (`_stopping.py`). The launcher names the signal in `stop`, waits for each
 sends the signal. If the script then saves no weights, rank 0 rescues them.
 
 A restart (`restart.py`). While `trial` exists, unequal batches are being tried. After a failure in
-that time, the launchers kill all ranks, undo what was added to the run's `record`, and start new
-ranks with a new mailbox.
+that time, the launchers kill all ranks, cut the run's record back to the size that rank 0 has noted
+in `record`, and start new ranks with a new mailbox.
 
 Going on (`_going_on.py`). `go_on` exists while rank 0 could do without a joiner. The first host's
-launcher then reports each lost joiner by `tell_lost_host`, and rank 0 decides.
+launcher then writes a file `lost` for each lost joiner, and rank 0 decides.
 
 A rescue (`_rescue.py`). Without `go_on`, that launcher writes the reason into `alone`, and ends the
 other joiners. If `started` exists, it leaves its own ranks running, and rank 0 saves as soon as its
@@ -28,8 +28,9 @@ import os
 import threading
 import time
 from collections.abc import Callable
+from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from thinwire._base import log
 from thinwire._base.files import write_whole
@@ -50,11 +51,11 @@ _HEAD_START = 0.5
 """Seconds that a rank waits first. If its error only follows from another rank's end, the
 launchers learn of that cause meanwhile."""
 
-_MAX_ERROR = 2000
+MAX_ERROR = 2000
 """Characters of an error's message."""
 
-_MAX_TEXT = 4096
-"""Bytes of a file."""
+_ROOM = 8 * MAX_ERROR
+"""Bytes that are reserved for a message. JSON needs up to six for a character."""
 
 Job = Callable[[], None]
 
@@ -68,7 +69,7 @@ class Failure(NamedTuple):
 
 
 class File:
-    """One message. Without a path it never exists, and writing it does nothing."""
+    """One message in JSON. Without a path it never exists, and writing it does nothing."""
 
     def __init__(self, path: Path | None):
         self._path = path
@@ -77,31 +78,30 @@ class File:
         """Whether it has been written."""
         return self._path is not None and self._path.exists()
 
-    def read(self) -> str:
-        """Its text, or "" if it hasn't been written."""
-        with contextlib.suppress(OSError):
-            return self._path.read_text("utf-8", "replace") if self._path else ""
-        return ""
+    def read(self) -> Any:
+        """Its value, or None if it has none yet."""
+        with contextlib.suppress(OSError, ValueError):
+            return self._path and json.loads(self._path.read_bytes())
 
     def reserve(self) -> None:
         """Take room on the disk now, so that `write` works when it is full. Raises an OSError."""
         if self._path is not None:
-            self._path.with_suffix(".room").write_bytes(b" " * _MAX_TEXT)
+            self._path.with_suffix(".room").write_bytes(b" " * _ROOM)
 
-    def write(self, text: str = "") -> None:
-        """Make the file appear with its whole text, if the disk allows."""
+    def write(self, value: object = None) -> None:
+        """Make the file appear with its whole value, if the disk allows. None needs no room."""
         if self._path is None:
             return
-        data = text.encode(errors="replace")[:_MAX_TEXT]
+        data = json.dumps(value, ensure_ascii=False).encode(errors="replace")
         with contextlib.suppress(OSError):
-            if not data:
-                return self._path.touch()
-            try:
-                with self._path.with_suffix(".room").open("r+b") as room:
-                    room.write(data)
-                    room.truncate()
-                replace(self._path.with_suffix(".room"), self._path)
-            except FileNotFoundError:  # no room was reserved, or an earlier text has taken it
+            if value is None:
+                self._path.touch()
+            elif (room := self._path.with_suffix(".room")).exists():
+                with room.open("r+b") as stream:
+                    stream.write(data)
+                    stream.truncate()
+                replace(room, self._path)
+            else:  # none was reserved, or an earlier value has taken it
                 write_whole(self._path, data)
 
     def remove(self) -> None:
@@ -110,6 +110,7 @@ class File:
             self._path.unlink(missing_ok=True)
 
 
+@dataclass
 class Mailbox:
     """The files that the top of this module explains, and the one thread that polls them in a rank.
 
@@ -121,23 +122,15 @@ class Mailbox:
         is_restarted: Whether this is the second attempt, whose equal batches overrule `--parts`.
     """
 
-    def __init__(
-        self,
-        folder: str = "",
-        rank: int | None = None,
-        log_file: str = "",
-        may_go_on: bool = False,
-        is_restarted: bool = False,
-    ):
-        self.folder = folder
-        self.rank = rank
-        self.log_file = log_file
-        self.may_go_on = may_go_on
-        self.is_restarted = is_restarted
-        # The launcher writes these,
+    folder: str = ""
+    rank: int | None = None
+    log_file: str = ""
+    may_go_on: bool = False
+    is_restarted: bool = False
+
+    def __post_init__(self) -> None:
         self.stop = self._file("stop")
         self.alone = self._file("alone")
-        # and the ranks these.
         self.started = self._file("started")
         self.trial = self._file("trial")
         self.record = self._file("record")
@@ -148,35 +141,40 @@ class Mailbox:
 
     def variables(self, rank: int) -> dict[str, str]:
         """The environment in which `of_rank` gives that rank's end of this mailbox."""
-        arguments = [self.folder, rank, self.log_file, self.may_go_on, self.is_restarted]
-        return {_VARIABLE: json.dumps(arguments)}
+        return {_VARIABLE: json.dumps(asdict(self) | {"rank": rank})}
 
     @staticmethod
     def of_rank() -> Mailbox:
         """The mailbox that this process has got from its launcher, or else one without a folder."""
-        return Mailbox(*json.loads(os.environ.get(_VARIABLE, "[]")))
+        return Mailbox(**json.loads(os.environ.get(_VARIABLE, "{}")))
 
     def ready(self, rank: int | None) -> File:
         """Exists when that rank is ready for the signal."""
         return self._file(f"ready-{rank}")
 
     def error(self, rank: int | None) -> File:
-        """Exists when that rank has failed."""
+        """Holds that rank's `Failure`."""
         return self._file(f"error-{rank}")
+
+    def lost(self, host: int) -> File:
+        """Holds that host's name, its ranks, the reason, and `needs_lost_rank` of its failure."""
+        return self._file(f"lost-{host}.json")
+
+    def all_lost(self) -> list[File]:
+        """Those files `lost` that exist."""
+        return [File(path) for path in sorted(Path(self.folder).glob("lost-*.json"))]
 
     def _file(self, name: str) -> File:
         return File(Path(self.folder, name) if self.folder else None)
 
-    def will_print(self, error: BaseException) -> bool:
-        """Whether this is a refusal, which all ranks raise alike and the launcher prints whole."""
-        is_whole = not hasattr(error, "__notes__") and len(str(error)) <= _MAX_ERROR
-        is_heard = bool(self.folder) and not self._has_told_error
-        return isinstance(error, InputError) and is_whole and is_heard
+    def tell_error(self, error: BaseException, needs_lost_rank: bool = False) -> bool:
+        """Report this rank's first error. Call it before the other ranks are told. Blocks.
 
-    def tell_error(self, error: BaseException, needs_lost_rank: bool = False) -> None:
-        """Report this rank's first error. Call it before the other ranks are told. Blocks."""
+        Returns:
+            Whether it is a refusal, which all ranks raise alike and the launcher prints whole.
+        """
         if not isinstance(error, Exception) or not self.folder or self._has_told_error:
-            return
+            return False
         self._has_told_error = True
         log.failed("the script", error)
         follows = isinstance(error, PeerDiedError | WorkerFailedError)
@@ -184,40 +182,13 @@ class Mailbox:
         if not disk:
             time.sleep(_HEAD_START)
         is_own = isinstance(error, ThinwireError)
-        message = (str(error) if is_own else one_line(error))[:_MAX_ERROR]
+        message = (str(error) if is_own else one_line(error))[:MAX_ERROR]
+        is_whole = len(message) < MAX_ERROR and not hasattr(error, "__notes__")
         if disk:
             message = f"{message.rstrip('. ')}. {disk}"
-        failure = Failure(message, error.exit_code if is_own else 1, needs_lost_rank)
-        self.error(self.rank).write(_encode(failure))
-
-    def request_restart(self, reason: str) -> None:
-        """Report a failure in the trial."""
-        self.trial.write()  # another rank of this host may have ended the trial a moment ago
-        self.error(self.rank).write(_encode(Failure(reason[:_MAX_ERROR])))
-
-    def failure(self, rank: int) -> Failure | None:
-        """What that rank has reported; None if it hasn't failed."""
-        text = self.error(rank).read()
-        return _decode(text) if text else None
-
-    def tell_lost_host(self, name: str, ranks: range, failure: Failure) -> None:
-        """Ask rank 0 to go on without a host."""
-        text = f"{ranks.start}\n{ranks.stop}\n{name}\n{_encode(failure)}"
-        self._file(f"{ranks.start}.lost").write(text)
-
-    def has_lost_hosts(self) -> bool:
-        """Whether `take_lost_hosts` would return any."""
-        return any(Path(self.folder).glob("*.lost"))
-
-    def take_lost_hosts(self) -> list[tuple[str, list[int], Failure]]:
-        """The name, the ranks and the failure of each host that was told since the last call."""
-        hosts = []
-        for path in sorted(Path(self.folder).glob("*.lost")):
-            with contextlib.suppress(OSError):
-                start, stop, name, failure = path.read_text("utf-8", "replace").split("\n", 3)
-                path.unlink()
-                hosts.append((name, list(range(int(start), int(stop))), _decode(failure)))
-        return hosts
+        exit_code = error.exit_code if is_own else 1
+        self.error(self.rank).write(Failure(message, exit_code, needs_lost_rank))
+        return isinstance(error, InputError) and is_whole
 
     def watch(self, look: Callable[[], Job | None]) -> None:
         """Have this rank's polling thread call `look` in every turn from now on.
@@ -241,13 +212,3 @@ class Mailbox:
                         except RuntimeError:  # Python 3.12 starts no thread during `atexit`
                             job()
             time.sleep(TURN)
-
-
-def _encode(failure: Failure) -> str:
-    """The message comes last, since a file may be cut off."""
-    return f"{failure.exit_code} {failure.needs_lost_rank:d} {failure.message}"
-
-
-def _decode(text: str) -> Failure:
-    exit_code, needs_lost_rank, message = text.split(" ", 2)
-    return Failure(message, int(exit_code), needs_lost_rank == "1")

@@ -44,8 +44,6 @@ _WAITING_TURNS = round(5 / TURN)
 _STILL_TURNS = round(300 / TURN)
 """The same for standing at any one line. NCCL's waits show wherever a result is read."""
 
-_NEEDS_LOST_RANK = "the script can't go on without the lost rank"
-
 
 class _LostError(ThinwireError):
     """The training needs a rank that the launcher has reported as lost."""
@@ -211,6 +209,7 @@ def save_weights(model: Any, path: Path, why: str) -> str:
     """Save a model at this path, or else on another disk, and return what to tell the user."""
     model = getattr(model, "_orig_mod", model)  # of torch.compile
     kind = type(model).__name__
+    cause = why or "the script can't go on without the lost rank"
     problem = ""
     for folder in (lambda: path.parent, Path.home, tempfile.gettempdir):
         try:
@@ -221,7 +220,7 @@ def save_weights(model: Any, path: Path, why: str) -> str:
             continue
         is_beside = saved.parent == path.parent
         return (
-            f"{why or _NEEDS_LOST_RANK}, so the weights of {kind} are saved in {saved}. To go on from them, "
+            f"{cause}, so the weights of {kind} are saved in {saved}. To go on from them, "
             + ("" if is_beside else f"move them to {path.parent}, ")
             + f"have the script call {line} before it trains, and start it with --send "
             f"{saved.name}. The optimizer and the schedule then begin anew, so prefer a recent "

@@ -67,8 +67,7 @@ class Stopping:
     def after_script(self) -> None:
         """The script has ended well, and the method's end comes next. Blocks."""
         if self.is_asked:
-            self.keep_work()
-            self._rescue.advise()
+            self._save_and_advise()
             timer = threading.Timer(_LINGER, self._rescue.exit)
             timer.daemon = True
             timer.start()
@@ -97,13 +96,13 @@ class Stopping:
         self._models = self._rescue.models()  # or they may be gone when the script has returned
         is_interrupt = self._mailbox.stop.read() == signal.SIGINT.name
         if not is_interrupt and signal.getsignal(TERMINATE) is signal.SIG_DFL:
-            self._save_beside_script()  # the signal will end this process at once
+            self._save_and_advise()  # the signal will end this process at once
         self._mailbox.ready(self._mailbox.rank).write()
         if is_interrupt and not CAN_INTERRUPT:
             signal.raise_signal(signal.SIGINT)
         time.sleep(TIME_TO_SAVE)
-        self._save_beside_script()  # it ignores the signal, or waits where no handler can run
+        self._save_and_advise()  # it ignores the signal, or waits where no handler can run
 
-    def _save_beside_script(self) -> None:
+    def _save_and_advise(self) -> None:
         self.keep_work()
         self._rescue.advise()

@@ -199,8 +199,7 @@ def run_with_method(program: Program, method: str | None, **options: Any) -> int
         save_splits(error)
         watch.rescue.save_after(error)
         # 5. Tell it before any connection closes, or it may blame a rank that fails of that.
-        is_told = watch.mailbox.will_print(error)
-        watch.mailbox.tell_error(error, needs_lost_rank(error))
+        is_told = watch.mailbox.tell_error(error, needs_lost_rank(error))
         # 6. This save comes late, since a full disk must be told before it fails other ranks too.
         watch.rescue.save_elsewhere(error)
         # 7. Only now do the other ranks learn of the error, and stop waiting.
@@ -294,9 +293,7 @@ class _Watch:
             set_launch(Launch(on_start=self.on_start))
         else:
             place_frameworks()
-            going_on = GoingOn(
-                mailbox, self._spec.name, self.rescue, lambda: self.stopping.is_asked
-            )
+            going_on = GoingOn(mailbox, self._spec.name, self.rescue)
             self._unequal = impose(self._spec, self.on_start, parts, going_on.before_forward)
             going_on.unequal = self._unequal
             report.last_warning = going_on.close

@@ -9,13 +9,11 @@ import traceback
 from pathlib import Path
 from typing import NoReturn
 
-import msgspec
-
 from thinwire._base import log
 from thinwire._base.log.quoting import traceback_of
 from thinwire._base.observing import one_line
 from thinwire.errors import PeerDiedError, ThinwireError, WorkerFailedError
-from thinwire.run._unedited._mailbox import TURN, Mailbox
+from thinwire.run._unedited._mailbox import MAX_ERROR, TURN, Failure, Mailbox
 
 _HEAD_START = 2.0
 """Seconds for which a rank holds back an error that only follows from another rank's."""
@@ -23,14 +21,6 @@ _HEAD_START = 2.0
 
 class _NoRestartError(ThinwireError):
     """A host is gone, so the run ends as it would after the trial."""
-
-
-class _Record(msgspec.Struct):
-    """The run's record before this attempt: its path, its bytes, and whether its folder is new."""
-
-    path: str
-    size: int
-    is_new: bool
 
 
 class Restart:
@@ -46,8 +36,8 @@ class Restart:
         self._mailbox = mailbox
         if folder is not None and not mailbox.record.exists():  # or a parent has noted it
             path = Path(folder, "record.jsonl")
-            record = _Record(str(path), path.stat().st_size if path.exists() else 0, is_new)
-            mailbox.record.write(msgspec.json.encode(record).decode())
+            size = path.stat().st_size if path.exists() else 0
+            mailbox.record.write([str(path), size, is_new])
 
     def allow(self) -> None:
         """See `Restarting`."""
@@ -59,7 +49,8 @@ class Restart:
 
     def request(self, reason: str) -> NoReturn:
         """See `Restarting`. The connections stay open, so that no other rank fails and prints."""
-        self._mailbox.request_restart(reason)
+        self.allow()  # another rank of this host may have ended the trial a moment ago
+        self._mailbox.error(self._mailbox.rank).write(Failure(reason[:MAX_ERROR]))
         # The launcher kills this process, unless it has lost a host and can't start again.
         while not self._mailbox.alone.exists():
             time.sleep(TURN)
@@ -80,20 +71,19 @@ class Restart:
             self.request(f"{one_line(error)}, at {place}")
 
 
-def discard_record(mailbox: Mailbox) -> None:
-    """Take what the failed attempt has recorded out of the run folder. Its ranks have ended."""
-    with contextlib.suppress(OSError, msgspec.DecodeError):
-        record = msgspec.json.decode(mailbox.record.read(), type=_Record)
-        if record.size:
-            os.truncate(record.path, record.size)
-            return
-        os.unlink(record.path)
-    remove_empty_folder(mailbox)
+def clean_run_folder(mailbox: Mailbox, discard: bool) -> None:
+    """Remove a new run folder that nothing was written to, as a killed rank can't do itself.
 
-
-def remove_empty_folder(mailbox: Mailbox) -> None:
-    """Remove a new run folder that nothing was written to, as a killed rank can't do itself."""
-    with contextlib.suppress(OSError, msgspec.DecodeError):
-        record = msgspec.json.decode(mailbox.record.read(), type=_Record)
-        if record.is_new:
-            os.rmdir(os.path.dirname(record.path))
+    With `discard`, first take out what this attempt has recorded. Its ranks have ended.
+    """
+    if (fields := mailbox.record.read()) is None:
+        return
+    path, size, is_new = fields  # of the record before this attempt
+    with contextlib.suppress(OSError):
+        if discard and size:
+            os.truncate(path, size)
+        elif discard:
+            os.unlink(path)
+    with contextlib.suppress(OSError):
+        if is_new:
+            os.rmdir(os.path.dirname(path))
