@@ -148,7 +148,9 @@ for _ in DataLoader(rows, 4, sampler=DistributedSampler(rows)):
 """
     code, output, reports = hosts(tmp_path, DDP + script)
     assert (code, reports) == (2, [])
-    assert "the ranks number their labels differently" in output
+    message, _, _ = Mailbox(str(tmp_path)).error(0).read()
+    assert "the ranks number their labels differently" in message
+    assert message not in output  # the launcher prints it
 
 
 SLEEPS = "Mailbox.of_rank().alone.write('b is silent'); time.sleep(300)"
