@@ -16,6 +16,8 @@ from thinwire._base import log
 from thinwire.errors import DeadlineError, PeerDiedError, PeerFinishedError
 from thinwire.testing.processes import Ended, run_processes
 from thinwire.wire import ANY, Crash, FaultPlan, Packet
+from thinwire.wire._deadlock import ScriptDeadlockError
+from thinwire.wire._lost import Decider, allow_lost_hosts
 from thinwire.wire.sockets import connect
 
 pytestmark = pytest.mark.distributed
@@ -204,6 +206,26 @@ def test_a_deadline_that_passes_names_who_is_missing_and_harms_nobody():
     assert "rank 0 waited 0.5 s for rank 1 (tag ('grad', 2), step 4)" in text
     assert "Missing: rank 1 (pid " in text
     assert others == [([2.0], [1.0]), ([1.0], [1.0])]
+
+
+def deadlocked(rank, size, may_lose):
+    """Only rank 1's heartbeat has found the deadlock. With `may_lose`, rank 0 passes that on."""
+    allow_lost_hosts(Decider(lambda: False, lambda *_: None))
+    with connect(may_lose=may_lose) as comm:
+        if rank == 1:
+            with comm._loop.lock:
+                comm._transport.fail(ScriptDeadlockError("in any words"))
+            comm.wait(0)
+        with pytest.raises(PeerDiedError, match="in any words"):
+            comm.wait(1)
+        return comm._transport.is_deadlocked
+
+
+@pytest.mark.parametrize("may_lose", [False, True])
+def test_all_ranks_learn_that_one_has_ended_of_a_deadlock(may_lose):
+    hosts = [{"THINWIRE_HOST_ID": host, "THINWIRE_HOSTS": "1"} for host in "abc"]
+    first, _, last = run_processes(deadlocked, 3, may_lose, env_of=hosts)
+    assert (first, last) == (True, True)
 
 
 def stalled(rank, size):
