@@ -72,7 +72,7 @@ from thinwire.split.unedited import (
     save_splits,
     suggest_split,
 )
-from thinwire.wire._lost import losses_are_allowed, needs_lost_rank
+from thinwire.wire._lost import lost_hosts_are_allowed, needs_lost_rank
 from thinwire.wire.rendezvous import local_rank, place_from_environment
 
 SPLIT = "split"
@@ -200,8 +200,7 @@ def run_with_method(program: Program, method: str | None, **options: Any) -> int
         save_splits(error)
         watch.rescue.save_after(error)
         # 5. Tell it before any connection closes, or it may blame a rank that fails of that.
-        is_told = watch.mailbox.will_print(error)
-        watch.mailbox.tell_error(error, needs_lost_rank(error))
+        is_told = watch.mailbox.tell_error(error, needs_lost_rank(error))
         # 6. This save comes late, since a full disk must be told before it fails other ranks too.
         watch.rescue.save_elsewhere(error)
         # 7. Only now do the other ranks learn of the error, and stop waiting.
@@ -210,7 +209,7 @@ def run_with_method(program: Program, method: str | None, **options: Any) -> int
         end_loops(list(running), error)
         if watch.stopping.is_asked and isinstance(error, _OF_A_STOP):
             return _STOPPED  # the launcher says why, and once
-        if isinstance(error, Exception) and rank() and losses_are_allowed():
+        if isinstance(error, Exception) and rank() and lost_hosts_are_allowed():
             # Or the backend would say goodbye at exit, and the others couldn't count it as lost.
             sys.last_value = error
         if is_told:
@@ -295,9 +294,7 @@ class _Watch:
             set_launch(Launch(on_start=self.on_start))
         else:
             place_frameworks()
-            going_on = GoingOn(
-                mailbox, self._spec.name, self.rescue, lambda: self.stopping.is_asked
-            )
+            going_on = GoingOn(mailbox, self._spec.name, self.rescue)
             self._unequal = impose(self._spec, self.on_start, parts)
             going_on.unequal = self._unequal
             report.last_warning = going_on.close
