@@ -18,6 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import thinwire as tw
 from thinwire.errors import InputError
+from thinwire.loop.observer._events import Event
 from thinwire.run._unedited._imposed import impose
 from thinwire.run.settings import MethodSpec
 from thinwire.testing.processes import run_processes
@@ -307,10 +308,9 @@ def run_scripts(rank, size, method):
 @contextlib.contextmanager
 def imposed(method):
     """As in a new process of `thinwire run --method`."""
-    owner = DistributedDataParallel
-    with pytest.MonkeyPatch.context() as undo:
-        for name in ("__init__", "__call__"):
-            undo.setattr(owner, name, getattr(owner, name))
+    listen = Event.listen
+    with contextlib.ExitStack() as undo, pytest.MonkeyPatch.context() as patches:
+        patches.setattr(Event, "listen", lambda *args: undo.callback(listen(*args)))
         impose(MethodSpec.parse(method), lambda model: None)
         yield
 
