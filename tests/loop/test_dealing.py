@@ -496,6 +496,23 @@ def with_a_count(s):
 
 
 @on_hosts
+@pytest.mark.parametrize("sets_epoch", [True, False])
+@pytest.mark.parametrize(("method", "has_new_loaders"), [(BY_SPEED, True), (AUTO, False)])
+def test_only_a_missing_set_epoch_is_warned_of(method, has_new_loaders, sets_epoch):
+    """Under `auto` the batches begin to go by speed inside an epoch."""
+    with script(method, rows=30) as s:
+        sampler = s.loader.sampler
+        for epoch in range(2):
+            if sets_epoch:
+                sampler.set_epoch(epoch)
+            loader = DataLoader(s.loader.dataset, sampler=sampler) if has_new_loaders else s.loader
+            for batch in loader:
+                s.train(batch)
+    assert "assigns the loader's batches by speed" in s.told
+    assert s.told.count("set_epoch() was not called") == (0 if sets_epoch else 1)
+
+
+@on_hosts
 def test_each_epoch_has_the_loaders_present_settings():
     with script("adsp", rows=20) as s:
         for epoch in range(3):

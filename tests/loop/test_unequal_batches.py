@@ -646,6 +646,19 @@ def test_reading_the_samplers_length_gets_a_warning(when):
     assert "--parts equal" in line
 
 
+def test_asking_whether_there_is_a_sampler_gets_no_warning():
+    loader = loader_of(Rows(640))
+
+    def ask(*_):
+        loader.sampler and loader.sampler.set_epoch(0)
+        return [not loader.sampler, 1 if loader.sampler else 0, loader.sampler or None]
+
+    with unequal() as run:
+        sizes = train(run, loader=loader, after_step=ask)
+    assert sizes[-1] == (24, 8)
+    assert "sampler's length" not in run.told
+
+
 class Skipping:
     sampler = None
 

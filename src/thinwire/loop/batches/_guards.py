@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dis
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -151,10 +152,17 @@ class SamplerLength:
     def _length(self, plain: Callable[[Any], int], sampler: Any) -> int:
         frame = _caller(("thinwire._base.patching", "thinwire.loop.observer.", __name__))
         # Samplers and loaders ask for it, to count their batches.
-        by_sampler = frame is None or frame.f_code.co_name in ("__len__", "__iter__", "__init__")
-        if not (by_sampler or _module_of(frame).startswith(_PASSING_ON)):
+        if frame is None or frame.f_code.co_name in ("__len__", "__iter__", "__init__"):
+            return plain(sampler)
+        if not (_module_of(frame).startswith(_PASSING_ON) or _tests_truth(frame)):
             self._on_read(sampler, place_in_script())
         return plain(sampler)
+
+
+def _tests_truth(frame: FrameType) -> bool:
+    """Whether Python asks for a length only to decide `if sampler` or `sampler and …`."""
+    instruction = dis.opname[frame.f_code.co_code[frame.f_lasti]]
+    return "JUMP" in instruction or instruction in ("TO_BOOL", "UNARY_NOT")
 
 
 def watch_reshaping(

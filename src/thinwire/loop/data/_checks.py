@@ -50,7 +50,8 @@ class SameOrder(UserWarning):
 _seen: weakref.WeakKeyDictionary[DistributedSampler[Any], tuple[int, int]] = (
     weakref.WeakKeyDictionary()
 )
-"""The epoch and the steps at which a training last iterated over each sampler."""
+"""The epoch and the steps at which a training last iterated over each sampler. The steps are -1
+once it has been warned of."""
 _last: weakref.ref[DataLoader[Any]] | None = None
 _trainings: list[Training] = []
 _listening = contextlib.ExitStack()
@@ -79,6 +80,13 @@ def watch_samplers(training: Training) -> Callable[[], None]:
             _last = None
 
     return stop
+
+
+def expect_lookup(sampler: DistributedSampler[Any]) -> None:
+    """The sampler's next iteration only looks up the order of the pass that is under way."""
+    _, steps = _seen.get(sampler, (0, 0))
+    if steps >= 0:
+        _seen.pop(sampler, None)
 
 
 def last_loader() -> DataLoader[Any] | None:

@@ -22,6 +22,7 @@ from torch.utils.data import BatchSampler
 
 from thinwire._base.observing import tell
 from thinwire.loop.base._settings import same_setting
+from thinwire.loop.data._checks import expect_lookup
 from thinwire.loop.dealing._dealer import Dealer, order_digest
 from thinwire.loop.dealing._schedule import Schedule
 from thinwire.loop.dealing._source import loop_place
@@ -165,6 +166,7 @@ class Epochs:
         """Learn the order of the pass. Returns what must be equal on all ranks."""
         data = {}
         if not self.has_dealt:
+            expect_lookup(self.loader.batch_sampler.sampler)
             self.dealer.order = order_of(self.loader)
             self.length = self.dealer.num_rows = len(self.loader)
             data = data_fingerprint(self.loader.dataset)
