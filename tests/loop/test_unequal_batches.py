@@ -19,6 +19,7 @@ from unequal_ranks import Net, RestartError, Rows, unequal, wrapped
 
 import thinwire as tw
 from thinwire.errors import InputError
+from thinwire.loop.core._division import Cause, Mode
 from thinwire.loop.interface import DealtLoaders
 
 pytestmark = [pytest.mark.distributed, pytest.mark.usefixtures("on_hosts")]
@@ -572,6 +573,19 @@ def test_a_script_that_shows_an_obstacle_keeps_equal_batches_and_one_line_names_
     (line,) = [line for line in run.told.splitlines() if "ranks' batches" in line]
     assert "stay equal, although rank 1 needs 3.0 times as long" in line
     assert cause in line
+    division = run.batches._balancer.division
+    assert division.mode is Mode.EQUAL
+    assert line.endswith(f"because {division.batch_obstacle.reason}")
+
+
+@pytest.mark.parametrize(("slow", "sizes"), [(0.01, ()), (0.03, (24, 8))])
+def test_the_division_has_the_sizes_or_else_the_obstacle_that_no_line_names(slow, sizes):
+    with unequal(seconds=(0.01, slow)) as run:
+        train(run, epochs=1)
+    division = run.batches._balancer.division
+    assert division.sizes == sizes
+    assert division.mode is (Mode.UNEQUAL_BATCHES if sizes else Mode.EQUAL)
+    assert sizes or division.batch_obstacle.cause is Cause.NO_GAIN
 
 
 def test_single_numbers_and_what_follows_an_epoch_are_no_obstacle():

@@ -16,6 +16,7 @@ from thinwire.loop.interface import (
     KEY,
     AbstractHook,
     HookSettings,
+    Obstacle,
     Part,
     Schedule,
     between_rounds,
@@ -122,11 +123,12 @@ class ThinwireCallback(Callback):
             done = trainer.global_step // max(len(trainer.optimizers), 1)
             hook = self.hook = self._settings.resume(hook, loaded, done)
         steps = trainer.estimated_stepping_batches
-        hint = worded(
+        remedy = worded(
             code="train with Fabric and tw.rounds()",
             flags="Lightning's Trainer can't take them, and no flag changes that",
         )
-        hook.expect(steps, hint)
+        hook.expect(steps)
+        hook.division.keep_steps_equal(Obstacle("Lightning counts the batches", remedy=remedy))
         schedule = Schedule(
             loader=trainer.train_dataloader,
             passes=trainer.accumulate_grad_batches,

@@ -17,6 +17,7 @@ from thinwire.loop.base._wrappers import (
 )
 from thinwire.loop.batches._guards import single_numbers
 from thinwire.loop.batches._unequal import UnequalBatches
+from thinwire.loop.core._division import Obstacle
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._losses import nodes_behind
 from thinwire.loop.core._refuse import Unsuited
@@ -92,6 +93,7 @@ __all__ = [
     "LeftOut",
     "Loop",
     "LoopHook",
+    "Obstacle",
     "OnDemand",
     "OptimizerPatch",
     "Pacer",

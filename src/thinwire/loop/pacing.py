@@ -65,7 +65,8 @@ def rounds(steps: int) -> Iterator[Iterator[int]]:
         return
     loops = running_loops("rounds()")
     loop, done = loops[0], loops[0].steps
-    loop.expect(steps, pacing_hint="")
+    loop.expect(steps)
+    loop.division.keep_steps_equal(None)
     if loop.comm.size == 1:  # `auto` drops the method of a checkpoint of several ranks
         loop.choose()
     # Scripts for ADSP may rely on its rounds of one step, which are equal on all ranks.
@@ -130,7 +131,7 @@ class Pacer:
         for loop in self.loops:
             loop.follow_changes()
         first = self._first
-        self._speeds = self._speeds or (first.chooser.speeds if first.chooser else ())
+        self._speeds = self._speeds or first.division.speeds
         speeds, self._planned = self._planned or self._speeds or self._equal, ()
         if first.method.paced:
             self._restart(speeds)
@@ -139,6 +140,7 @@ class Pacer:
             length = self._free_length(first.steps)
         counts = self._divide(first.steps, length, speeds)
         stride = length / counts[first.comm.rank]
+        first.division.has_gone_by_speed = True
         for loop in self.loops:
             loop.global_step.begin_stretch(stride, loop.length.told, length)
         self.in_round, self._began = True, first.comm.now()

@@ -216,6 +216,8 @@ def begin_loops(
     except BaseException as error:
         end_loops(loops, error)
         raise
+    for loop in loops:
+        loop.division = loops[0].division
     if loops[0].comm.size > 1:
         loops[0].after_step.append(UnexchangedCheck(model, _exchanged, lambda: loops[0].inside_ddp))
     method = loops[0].method

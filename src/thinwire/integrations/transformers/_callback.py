@@ -18,7 +18,7 @@ from thinwire.integrations.transformers import _checkpoints as checkpoints
 from thinwire.integrations.transformers import _internals as internals
 from thinwire.integrations.transformers._batches import batch_settings, check_batches
 from thinwire.integrations.transformers._evaluation import AVERAGE_TOKENS, evaluate, predict
-from thinwire.integrations.transformers._paced import PacedTrainer, pacing_hint
+from thinwire.integrations.transformers._paced import PacedTrainer, step_obstacle
 from thinwire.integrations.transformers._steps import TrainerSteps
 from thinwire.loop.interface import (
     AbstractHook,
@@ -149,19 +149,21 @@ class _RankEvents(TrainerCallback):
             _warn_of_broadcast(trainer)
             _warn_of_double_division(trainer)
         periods = _eval_save_periods(args, state, loader)
-        hook.expect(state.max_steps, pacing_hint(loader))
+        hook.expect(state.max_steps)
+        obstacle = step_obstacle(loader)
+        hook.division.keep_steps_equal(obstacle)
         auto = bool(hook.loops) and hook.loops[0].chooser is not None
         if auto or not hook.method.traits.lockstep:  # or local steps would wait for token counts
             hook.undo.callback(substitute(AVERAGE_TOKENS, False, on=args))
-        may_deal = (auto or hook.method.follows_speed) and not pacing_hint(loader)
+        may_deal = (auto or hook.method.follows_speed) and obstacle is None
         may_deal = may_deal and not current_launch().fixes_shares
         self._steps = TrainerSteps(trainer, hook, may_deal)
         if isinstance(hook, LoopHook) and (hook.method.paced or may_deal):
             self._paced = PacedTrainer(
                 trainer, hook, loader, periods + self._steps.gather_periods()
             )
-        elif hook.method.follows_speed and not hook.comm.rank:
-            tell_of_equal_steps(hook.method, f"the Trainer would have to {pacing_hint(loader)}")
+        elif obstacle and hook.method.follows_speed and not hook.comm.rank:
+            tell_of_equal_steps(hook.method, obstacle.reason)
         if args.eval_on_start:
             self._sharing.enter_context(hook.shared())
 

@@ -22,15 +22,25 @@ from thinwire._base.patching import substitute
 from thinwire._base.torch_internals import STEP_SCHEDULED
 from thinwire.errors import InputError
 from thinwire.integrations.transformers._internals import steps_per_epoch, wrap, wrap_step
-from thinwire.loop.interface import ByRounds, Dealer, LoopHook, OnDemand, Pacer, Peers, order_digest
+from thinwire.loop.interface import (
+    ByRounds,
+    Dealer,
+    LoopHook,
+    Obstacle,
+    OnDemand,
+    Pacer,
+    Peers,
+    order_digest,
+)
 
 
-def pacing_hint(loader: Any) -> str:
-    """What the user must change for batches to be dealt out by index; "" if nothing."""
+def step_obstacle(loader: Any) -> Obstacle | None:
+    """What keeps a Trainer's batches from being assigned by index."""
     shard: Any = getattr(loader, "batch_sampler", None)
     if type(shard).__name__ == "BatchSamplerShard" and not shard.split_batches:
-        return ""
-    return "use a dataset with a length, without dispatch_batches and split_batches"
+        return None
+    remedy = "use a dataset with a length, without dispatch_batches and split_batches"
+    return Obstacle(f"the Trainer would have to {remedy}", remedy=remedy)
 
 
 def _no_step(closure: Any = None) -> None:
@@ -71,8 +81,9 @@ class PacedTrainer:
     """
 
     def __init__(self, trainer: Any, hook: LoopHook, loader: Any, periods: Sequence[int]):
-        if hint := pacing_hint(loader):
-            change = worded(code=hint, flags=f"leave :pace=speed out of --method, or {hint}")
+        if (obstacle := hook.division.step_obstacle) is not None:
+            remedy = obstacle.remedy
+            change = worded(code=remedy, flags=f"leave :pace=speed out of --method, or {remedy}")
             raise InputError(f"steps by speed assign the batches by index: {change}")
         shard, self._undo, self._active = loader.batch_sampler, hook.undo, False
         self._trainer, self._loader, self._loop = trainer, loader, hook.loops[0]

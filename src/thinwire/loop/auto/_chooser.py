@@ -17,11 +17,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
-from thinwire._base.advice import method_words, worded
+from thinwire._base.advice import method_words
 from thinwire.loop.auto._drift import GradientSigns
 from thinwire.loop.auto._merges import MergeCheck
 from thinwire.loop.auto._reviews import Report, Reviews
 from thinwire.loop.base._links import Link, spare_host_memory, time_link
+from thinwire.loop.core._division import Mode
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._running import running
 from thinwire.loop.core._schedulers import peak_of
@@ -101,12 +102,7 @@ class Chooser:
         self._asked = asked
         self._rules = (1, clipping, non_finite)
         self.pending = self._comm.size > 1 and asked.pace != "speed"
-        self.pacing_hint = worded(
-            code="write the loop with tw.rounds()",
-            flags="they need Transformers' Trainer, or a DDP loop over a plain DataLoader",
-        )
-        self.speeds: Sequence[float] = ()
-        self._batch_factor: float | None = None
+        self._division = loops[0].division
         self._timed_factor = 1.0  # that of the first steps, which fixed shares have too
         self._gather = self._first.control.gather("auto")
         self._reviews = Reviews(self._first.control.gather("reviews of auto"), self._comm.size)
@@ -167,12 +163,6 @@ class Chooser:
         if self._is_reviewing:
             self._timer.pause()
 
-    def follow_shares(self, factor: float | None) -> None:
-        """See `Choosing`."""
-        self._batch_factor = factor
-        if self.pending and not self._timer.seconds:
-            self._timed_factor = factor or 1.0
-
     # The first steps.
 
     def on_forward(self) -> None:
@@ -227,6 +217,9 @@ class Chooser:
             self.after_round()
 
     def _time_first_step(self) -> None:
+        factor = self._division.batch_factor or 1.0
+        if not self._timer.seconds:
+            self._timed_factor = factor
         self._first.wait_for_device()
         self._timer.end()
         self._has_surveyed = False
@@ -234,7 +227,7 @@ class Chooser:
             return
         # The median of the last five ignores up to four slow steps of warm-up.
         seconds = self._timer.median(self._num_timed - 2)
-        seconds *= (self._batch_factor or 1.0) / self._timed_factor
+        seconds *= factor / self._timed_factor
         with self._first.aside():
             advice = self._advise(seconds)
             if advice and not self._is_checking:
@@ -258,11 +251,17 @@ class Chooser:
             text = f"faster ranks take more steps, which is up to {gain:.1f} times as fast."
         else:
             text = ""
-        is_hindered = self.pacing_hint and self._asked.pace != "equal" and not self._batch_factor
-        if gain >= _UNEVEN and is_hindered:
-            text += f" Steps by speed would be {gain:.1f} times as fast: {self.pacing_hint}."
+        obstacle = self._division.step_obstacle
+        if gain >= _UNEVEN and obstacle and self._wants_speed:
+            hint = obstacle.remedy or f"this script keeps equal steps, because {obstacle.reason}"
+            text += f" Steps by speed would be {gain:.1f} times as fast: {hint}."
         if text:
             self._say(text.strip())
+
+    @property
+    def _wants_speed(self) -> bool:
+        """Whether faster ranks should take more steps, if the loop allows that."""
+        return self._asked.pace != "equal" and self._division.mode is not Mode.UNEQUAL_BATCHES
 
     def _tell_of_obstacle(self) -> None:
         method = method_words("ssgd", **settings_of(self._first.method))
@@ -309,7 +308,9 @@ class Chooser:
         vectors = [loop.flat.params_P for loop in self._loops]
         numel = sum(map(len, vectors))
         nbytes = sum(vector.nbytes for vector in vectors)
-        own = [seconds, spare_host_memory(), self._length(), self.pacing_hint, self._batch_factor]
+        is_hindered = self._division.step_obstacle is not None
+        factor = self._division.batch_factor
+        own = [seconds, spare_host_memory(), self._length(), is_hindered, factor]
         optimizers = [loop.optimizer for loop in self._loops]
         kind = kind_of(self._first.model, optimizers, numel, peak_of(optimizers))
         checks, beside = self._merge_checks, self._beside()
@@ -325,7 +326,7 @@ class Chooser:
         if len(reports) < self._comm.size:
             self._give_up()
             return None
-        times, spare, lengths, hints, factors, kinds, *further = zip(*reports, strict=True)
+        times, spare, lengths, hindered, factors, kinds, *further = zip(*reports, strict=True)
         workers, are_open, obstacles, other_exchanges, are_others_apart = further
         if len(self._timer.seconds) < self._num_timed:
             self._num_timed = max(self._num_timed, max(workers) + 2)
@@ -340,7 +341,7 @@ class Chooser:
             self._link = link
         else:
             link = self._link
-        is_free = may_go_by_speed and self._asked.pace != "equal" and not any(hints + factors)
+        is_free = may_go_by_speed and self._asked.pace != "equal" and not any(hindered + factors)
         situation = Situation(
             step_times=times,
             num_params=numel,
@@ -396,7 +397,7 @@ class Chooser:
             self._longest_round = max(situation.longest_round, _SLOWER * MIN_STEPS)
             if advice.warning and isinstance(self._asked, Auto):  # which the choice tells
                 self._longest_round = _SLOWER * advice.best.every
-        self.speeds = [1 / seconds for seconds in situation.step_times]
+        self._division.speeds = [1 / seconds for seconds in situation.step_times]
         if method != self._first.method:
             self._switch(method)
 
@@ -433,7 +434,7 @@ class Chooser:
             steps=counts[0] if len(set(counts)) == 1 else -1,
             step_time=timer.mean() if timer.seconds else 0.0,
             waited=timer.waited / max(len(timer.seconds), 1),
-            is_hindered=bool(self.pacing_hint),
+            is_hindered=self._division.step_obstacle is not None,
             signs=self._signs.read(),
         )
         with self._first.aside():
@@ -456,8 +457,8 @@ class Chooser:
         # Ranks also wait for a slower rank, but that rank waits only for the link.
         waited = min(report.waited for report in reports)
         is_slow = method.exact and waited > max(_SLOW_WAITS * max(times), 2 * self._usual_wait)
-        is_hindered = self._batch_factor or any(report.is_hindered for report in reports)
-        is_uneven = self._asked.pace != "equal" and _gain_by_speed(times) >= _UNEVEN
+        is_hindered = any(report.is_hindered for report in reports)
+        is_uneven = self._wants_speed and _gain_by_speed(times) >= _UNEVEN
         has_doubts = is_slow or (is_uneven and not is_hindered)
         is_confirmed, self._had_doubts = has_doubts and self._had_doubts, has_doubts
         if not (is_confirmed or self._is_checking):

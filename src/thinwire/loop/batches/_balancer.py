@@ -35,6 +35,7 @@ from thinwire.loop.batches._sizes import (
 )
 from thinwire.loop.batches._takeover import GrownLoss
 from thinwire.loop.batches._trial import EQUAL_FLAG, Trial, sizes_words
+from thinwire.loop.core._division import Cause, Division, Obstacle
 from thinwire.loop.core._steps import takes_local_steps
 from thinwire.loop.hooks._base import AbstractHook
 from thinwire.tasks.fingerprint import data_difference
@@ -64,7 +65,7 @@ _LEAST_SAVING = 0.002
 """Seconds of a step. Smaller differences come from the operating system's scheduler."""
 
 
-class Mode(Enum):
+class Policy(Enum):
     """What the user has asked for."""
 
     FIXED = auto()
@@ -82,8 +83,8 @@ class Balancer:
     Args:
         feed: cuts the rows.
         trial: that of this process.
-        mode: what the user has asked for.
-        fixed: the parts under `Mode.FIXED`.
+        policy: what the user has asked for.
+        fixed: the parts under `Policy.FIXED`.
         on_end: called when no further meeting is held.
 
     Attributes:
@@ -92,7 +93,7 @@ class Balancer:
         reporter: writes this rank's reports.
         loss: the kind of the script's loss.
         grown_loss: shows how a takeover has changed the loss.
-        obstacle: what the ranks have found that rules out any other batches than DDP's.
+        division: that of the present stage, which gets each decision.
         is_active: whether the ranks still meet.
     """
 
@@ -103,19 +104,19 @@ class Balancer:
         self,
         feed: Feed,
         trial: Trial,
-        mode: Mode,
+        policy: Policy,
         fixed: tuple[float, ...] | None,
         on_end: Callable[[], None],
     ):
         self.reporter = Reporter(feed)
-        self.reporter.compares = mode is Mode.FIXED
+        self.reporter.compares = policy is Policy.FIXED
         self.loss = LossKind()
         self.grown_loss = GrownLoss()
-        self.obstacle = ""
+        self.division = Division()
         self.is_active = True
         self._feed = feed
         self._trial = trial
-        self._mode = mode
+        self._policy = policy
         self._fixed = fixed
         self._on_end = on_end
         self._stage: object = None
@@ -135,16 +136,21 @@ class Balancer:
             return
         self.hook = hook
         self._stage = hook.comm
+        hook.division.sizes = self._sizes
+        hook.division.batch_obstacle = self.division.batch_obstacle
+        self.division = hook.division
         self.meetings = Meetings(hook, self.reporter, self._meet, self.leave)
         # Fixed shares hold already, so the ranks compare their data at once.
         self.meetings.plan(1 if self._fixed else _FIRST_REPORT, timed=_FIRST_REPORT - 2)
         if parts := self._fixed or self._sizes:
-            self._tell_loops(parts[hook.comm.rank] * len(parts) / sum(parts))
+            self.division.batch_factor = parts[hook.comm.rank] * len(parts) / sum(parts)
 
-    def leave(self) -> None:
+    def leave(self, obstacle: Obstacle) -> None:
         """Hold no further meeting. The shares stay as they are."""
         if self.is_active:
             self.is_active = False
+            if self.division.batch_factor is None:
+                self.division.keep_batches_equal(obstacle)
             self.meetings.leave()
             self._trial.end()
             self._on_end()
@@ -154,11 +160,11 @@ class Balancer:
         All ranks call at the same place of the script."""
         if self._fixed or not self._sizes or self._feed.current is None:
             return
-        self.reporter.sizes = ()
         self._feed.set_shares(self._feed.current.end, (), 1)
         self.hook.say(f"the ranks' batches are equal again, because {reason}")
-        self._tell_loops(None)
-        self.leave()
+        obstacle = Obstacle(reason, Cause.DOUBT)
+        self._keep_equal(obstacle)
+        self.leave(obstacle)
 
     def gradient_weight(self) -> float:
         """The factor on the loss of the present batch. With equal weights the mean of the ranks'
@@ -183,7 +189,7 @@ class Balancer:
 
     @property
     def _sizes(self) -> Sizes:
-        return self.reporter.sizes
+        return self.division.sizes
 
     def _meet(self, reports: list[Report], is_over: bool) -> None:
         self._is_over = is_over
@@ -213,8 +219,8 @@ class Balancer:
             self.meetings.plan(self.meetings.read_at + _TIMED, _TIMED)
             return
         gain = self._joint_gain(timings)
-        if gain < UNEVEN and self._mode is not Mode.MEASURED:
-            self.leave()
+        if gain < UNEVEN and self._policy is not Policy.MEASURED:
+            self.leave(Obstacle("the ranks' first steps show no difference", Cause.NO_GAIN))
         elif obstacle := self._obstacle_in(reports):
             self._end_with(obstacle, reports, timings)
         else:
@@ -233,18 +239,17 @@ class Balancer:
     def _least_saving(self) -> float:
         return 0.0 if self.hook.comm.simulated else _LEAST_SAVING
 
-    def _obstacle_in(self, reports: Sequence[Report]) -> str:
-        self.obstacle = self._proven_obstacle(reports)
-        if self.obstacle or self._fixed:
-            # Whoever fixes the shares may need them for a small GPU, and gets a warning instead.
-            return self.obstacle
-        return next((report.caution for report in reports if report.caution), "")
-
-    def _proven_obstacle(self, reports: Sequence[Report]) -> str:
-        first = reports[0]
+    def _obstacle_in(self, reports: Sequence[Report]) -> Obstacle | None:
         for report in reports:
             if report.obstacle:
                 return report.obstacle
+        if difference := self._difference_in(reports):
+            return Obstacle(difference)
+        # Whoever fixes the shares may need them for a small GPU, and gets a warning instead.
+        return None if self._fixed else _first_doubt(reports)
+
+    def _difference_in(self, reports: Sequence[Report]) -> str:
+        first = reports[0]
         for report in reports:
             if difference := data_difference(first.data, report.data):
                 return f"the ranks have different data ({difference})"
@@ -263,22 +268,23 @@ class Balancer:
         return ""
 
     def _end_with(
-        self, obstacle: str, reports: Sequence[Report], timings: Sequence[Timing]
+        self, obstacle: Obstacle, reports: Sequence[Report], timings: Sequence[Timing]
     ) -> None:
         """Keep the batches equal from now on, and say why."""
+        reason = obstacle.reason
         were_unequal = any(report.unequal_steps for report in reports) or bool(self._sizes)
         if were_unequal:
-            self._trial.restart_if_possible(obstacle)
+            self._trial.restart_if_possible(reason)
             step = self._apply((), reports)
             self._say(
-                f"the ranks' batches are equal from step {step} on, because {obstacle}. With "
+                f"the ranks' batches are equal from step {step} on, because {reason}. With "
                 f"{EQUAL_FLAG} they are equal from the start"
             )
-        elif self._mode is not Mode.ADVICE:
-            self._say(f"the ranks' batches stay equal{_although(timings)}, because {obstacle}")
+        elif self._policy is not Policy.ADVICE:
+            self._say(f"the ranks' batches stay equal{_although(timings)}, because {reason}")
         self._feed.stop_guessing()
-        self._tell_loops(None)
-        self.leave()
+        self._keep_equal(obstacle)
+        self.leave(obstacle)
 
     def _set_shares(self, reports: Sequence[Report], timings: Sequence[Timing]) -> None:
         first = reports[0]
@@ -304,7 +310,7 @@ class Balancer:
             self._feed.allowed_skips = 2
         if tried >= _UNCLEAR_STEPS and self._lacks_weights():
             if not self._fixed:
-                self._end_with(_UNCLEAR, reports, timings)
+                self._end_with(Obstacle(_UNCLEAR, Cause.DOUBT), reports, timings)
                 return
             if not self._has_told_unclear:  # a small GPU may need the fixed shares
                 self._has_told_unclear = True
@@ -318,10 +324,9 @@ class Balancer:
 
     def _use_fixed(self, reports: Sequence[Report], is_new: bool) -> None:
         assert self._fixed is not None
-        caution = next((report.caution for report in reports if report.caution), "")
-        if caution and not self._has_cautioned:
+        if (doubt := _first_doubt(reports)) and not self._has_cautioned:
             self._has_cautioned = True
-            self._say(f"{caution}. If that assumes equal batches, start with {EQUAL_FLAG}")
+            self._say(f"{doubt.reason}. If that assumes equal batches, start with {EQUAL_FLAG}")
         if not is_new:
             return
         batch = reports[0].batch
@@ -329,7 +334,8 @@ class Balancer:
         self._least = 2 if has_norm else 1
         sizes = in_proportion(batch, self._fixed, self._least)
         if len(set(sizes)) == 1:
-            self._end_with(f"those parts leave a batch of {batch} as it is", reports, ())
+            reason = f"those parts leave a batch of {batch} as it is"
+            self._end_with(Obstacle(reason, Cause.NO_GAIN), reports, ())
             return
         is_known = sizes == self._sizes
         self._apply(sizes, reports)
@@ -357,11 +363,13 @@ class Balancer:
             step = self._apply(() if are_equal else rule.sizes, reports)
             if are_equal:
                 text = f"are equal again from step {step} on, since unequal ones gain nothing"
+                self._keep_equal(Obstacle("unequal ones gain nothing", Cause.NO_GAIN))
             else:
                 text = f"have {sizes_words(rule.sizes)} samples from step {step} on, "
                 text += f"in place of {batch} each"
+                self.division.batch_factor = rule.sizes[self.hook.comm.rank] / batch
+                self.division.batch_obstacle = None
             self._say(f"the ranks' batches {text}")
-            self._tell_loops(None if are_equal else rule.sizes[self.hook.comm.rank] / batch)
 
     def _begin_trial(
         self, rule: ShareRule, limits: Limits, reports: Sequence[Report], timings: Sequence[Timing]
@@ -369,19 +377,19 @@ class Balancer:
         """Take the first unequal sizes. Returns False if the batches stay equal for good."""
         sizes = rule.best(timings, limits)
         gain = rule.gain(sizes, timings)
-        if self._mode is Mode.ADVICE:
+        if self._policy is Policy.ADVICE:
             if gain >= UNEVEN:
                 self._say(
                     f"{_slowest_words(timings)}. With --parts auto, faster ranks get larger "
                     f"batches, and compute a step up to {gain:.1f} times as fast"
                 )
-            self.leave()
+            self.leave(Obstacle("this run takes unequal ones only with --parts", Cause.DOUBT))
             return False
         if gain < LEAST_GAIN:
             # The trial can't wait until a machine slows down, since only its failure is mended.
-            sizes = _nudged(limits, timings) if self._mode is Mode.MEASURED else rule.equal
+            sizes = _nudged(limits, timings) if self._policy is Policy.MEASURED else rule.equal
         if sizes == rule.equal:
-            self._end_with(_why_no_room(limits, timings), reports, timings)
+            self._end_with(Obstacle(_why_no_room(limits, timings), Cause.NO_GAIN), reports, timings)
             return False
         rule.change(sizes, timings)
         self._has_tried = True
@@ -393,7 +401,7 @@ class Balancer:
         # One step more than has passed since the reports, for a rank that has skipped one.
         margin = (self.meetings.read_at - self.meetings.post_at + 1) * rows_a_step
         position = max(report.reach for report in reports) + margin
-        self.reporter.sizes = sizes
+        self.division.sizes = sizes
         if sizes:
             self._trial.use(sizes)
         if self._feed.current is not None:
@@ -426,14 +434,13 @@ class Balancer:
             is_weighted = self.loss.kind == "mean" or not is_linear
             loop.body.weigh_updates(self._sizes if is_weighted else (), loop.worker.steps + 1)
 
-    def _tell_loops(self, factor: float | None) -> None:
-        """Say by what factor this rank's batch has grown; None if the batches are equal."""
-        for loop in self.hook.loops:
-            loop.has_unequal_batches = factor is not None
-            if factor is None:
-                loop.body.weigh_updates((), loop.worker.steps + 1)
-            if loop.chooser is not None:
-                loop.chooser.follow_shares(factor)
+    def _keep_equal(self, obstacle: Obstacle) -> None:
+        self.division.keep_batches_equal(obstacle)
+        self._weigh_updates()
+
+
+def _first_doubt(reports: Sequence[Report]) -> Obstacle | None:
+    return next((report.doubt for report in reports if report.doubt), None)
 
 
 def _nudged(limits: Limits, timings: Sequence[Timing]) -> Sizes:

@@ -24,6 +24,7 @@ from thinwire.loop.batches._orders import plain_indices, samplers_in
 from thinwire.loop.batches._passes import Pass, Row
 from thinwire.loop.batches._sizes import in_proportion
 from thinwire.loop.batches._takeover import taken_over
+from thinwire.loop.core._division import Obstacle
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
 
@@ -106,7 +107,7 @@ class Feed:
         self._active: list[Pass] = []  # asked for a batch since the last training forward pass
         self._guessed: Pass | None = None
         self._others_in_a_row = 0
-        self._obstacle = ""
+        self._obstacle: Obstacle | None = None
         self._follows_size = True  # whether the inputs have had all samples of each equal batch
         self._ahead_in_pass = 0
         self._most_untrained = 0
@@ -130,10 +131,10 @@ class Feed:
         return current.rows[current.current]
 
     @property
-    def obstacle(self) -> str:
+    def obstacle(self) -> Obstacle | None:
         """Why the training's batches can't be divided, as far as this rank can tell."""
         if self.current is None:
-            return "the loop doesn't read its batches from a DataLoader"
+            return Obstacle("the loop doesn't read its batches from a DataLoader")
         return self._obstacle or self.current.obstacle
 
     @property
@@ -336,7 +337,7 @@ class Feed:
         self._others_in_a_row = self._others_in_a_row + 1 if has_others else 0
         comes_back = last is not self.current and last.current >= 0
         if comes_back or self._others_in_a_row > 1:
-            self._obstacle = "the steps read from several loaders"
+            self._obstacle = Obstacle("the steps read from several loaders")
         if last is not self.current:
             self.ahead, self._ahead_in_pass = self._ahead_in_pass, 0
             self._most_untrained = max(self._most_untrained, min(last.delivered - 1, 1))
@@ -367,7 +368,8 @@ class Feed:
             self._follows_size = False
         elif self._follows_size and self._is_new_size(current.rows[now]):
             own = current.rows[now].sizes[self._rank]
-            self._obstacle = f"the script gives its model {shape[axis]} of a batch's {own} samples"
+            reason = f"the script gives its model {shape[axis]} of a batch's {own} samples"
+            self._obstacle = Obstacle(reason)
 
     def _note_shapes(self, tensors: Sequence[torch.Tensor]) -> None:
         row = self.row

@@ -21,6 +21,7 @@ import torch
 from thinwire.loop.base._control import Control
 from thinwire.loop.batches._report import Report, Reporter
 from thinwire.loop.batches._sizes import Timing
+from thinwire.loop.core._division import Cause, Obstacle
 from thinwire.loop.core._timing import StepTimer
 from thinwire.loop.hooks._base import AbstractHook
 from thinwire.loop.hooks._buckets import DDPHook
@@ -51,7 +52,7 @@ class Meetings:
         hook: AbstractHook,
         reporter: Reporter,
         on_meeting: Callable[[list[Report], bool], None],
-        on_end: Callable[[], None],
+        on_end: Callable[[Obstacle], None],
     ):
         self.post_at = self.read_at = self._time_from = 0
         self.steps_before = 0
@@ -59,6 +60,7 @@ class Meetings:
         self.timer = StepTimer(comms, by_work=hook.comm.simulated)
         self._hook = hook
         self._comm = hook.comm
+        self._division = hook.division
         self._reporter = reporter
         self._on_meeting = on_meeting
         self._on_end = on_end
@@ -135,8 +137,8 @@ class Meetings:
         if not self._has_stepped:  # a checkpoint has been loaded by now
             self._has_stepped = True
             self.steps_before = loop.steps
-        if loop.global_step.has_gone_by_speed or loop.method.paced:
-            self._on_end()
+        if self._division.has_gone_by_speed or loop.method.paced:
+            self._on_end(Obstacle("the steps go by speed instead", Cause.NO_GAIN))
             return
         self._finish_computing()
         self._post_if_due()
@@ -144,7 +146,7 @@ class Meetings:
             self._meet(is_over=False)
 
     def _after_step(self) -> None:
-        is_usual = self._reporter.end_step()
+        is_usual = self._reporter.end_step(self._division.sizes)
         if self._is_active:
             self._reporter.memory.end_step(self._device)
         if self._is_active and not self._is_posted and self._time_from <= self._count:
@@ -205,7 +207,7 @@ class Meetings:
             reports = [msgspec.convert(value, Report) for value in self._gather.wait()]
         self._is_posted = False
         if len(reports) < self._comm.size:
-            self._on_end()
+            self._on_end(Obstacle("a rank has left the training", Cause.DOUBT))
         else:
             self._on_meeting(reports, is_over)
 

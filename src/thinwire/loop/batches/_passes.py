@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 from thinwire._base.torch_internals import loader_parts
 from thinwire.loop.batches._orders import Order, OrderError
 from thinwire.loop.batches._sizes import Sizes
+from thinwire.loop.core._division import Obstacle
 from thinwire.loop.observer._calls import may_train
 
 
@@ -57,7 +58,7 @@ class Pass:
         dataset: the loader's data set.
         offset: the position of the first row.
         order: all ranks' batches; None if there is an obstacle.
-        obstacle: why the rows can't be cut; "" if they can.
+        obstacle: why the rows can't be cut; None if they can.
         batch: the size of this rank's first batch under DDP.
         rows: those that have been drawn.
         delivered: the number of batches that the loader has returned.
@@ -69,10 +70,10 @@ class Pass:
     """
 
     def __init__(self, iterator: Any, offset: int, rank: int, size: int):
-        self.indices, self.batches, self.dataset, obstacle = loader_parts(iterator)
+        self.indices, self.batches, self.dataset, reason = loader_parts(iterator)
         self.offset = offset
         self.order: Order | None = None
-        self.obstacle = obstacle
+        self.obstacle = Obstacle(reason) if reason else None
         self.batch = 0
         self.rows: list[Row] = []
         self.delivered = 0
@@ -82,12 +83,12 @@ class Pass:
         self.evaluates = False
         self.guessed = False
         if not may_train():
-            self.obstacle = "the pass began without gradients"
+            self.give_up("the pass began without gradients")
         if not self.obstacle:
             try:
                 self.order = Order(self.batches, self.dataset, rank, size)
             except OrderError as error:
-                self.obstacle = str(error)
+                self.give_up(str(error))
 
     @property
     def end(self) -> int:
@@ -102,7 +103,7 @@ class Pass:
             self.give_up(str(error))
             return ()
 
-    def give_up(self, obstacle: str) -> None:
+    def give_up(self, reason: str) -> None:
         """Leave the further rows as they are under DDP."""
         self.order = None
-        self.obstacle = obstacle
+        self.obstacle = Obstacle(reason)

@@ -14,6 +14,7 @@ from thinwire.loop.batches._feed import Feed, has_batch_norm
 from thinwire.loop.batches._passes import Row
 from thinwire.loop.batches._room import Room, RoomMeter
 from thinwire.loop.batches._sizes import Sizes, Timing
+from thinwire.loop.core._division import Obstacle
 from thinwire.tasks.fingerprint import data_fingerprint
 
 BATCH_NORM_LEAST = 8
@@ -33,7 +34,7 @@ class Report(msgspec.Struct, kw_only=True):
     Attributes:
         timing: of its last steps; None if too few were timed.
         obstacle: why its batches can't be divided.
-        caution: what its script does that may assume equal batches.
+        doubt: what its script does that may assume equal batches.
         batch: the script's batch size.
         least: the smallest size that its model bears.
         reach: a position that its loader hasn't drawn up to.
@@ -52,8 +53,8 @@ class Report(msgspec.Struct, kw_only=True):
     """
 
     timing: Timing | None
-    obstacle: str
-    caution: str
+    obstacle: Obstacle | None
+    doubt: Obstacle | None
     batch: int
     least: int
     reach: int
@@ -79,9 +80,8 @@ class Reporter:
 
     Attributes:
         obstacle: see `Report`. The feed's own is added to it.
-        caution: see `Report`.
+        doubt: see `Report`.
         is_inside_step: whether a forward pass has begun a step that hasn't ended.
-        sizes: those that the ranks have last agreed on; none while they are equal.
         compares: whether the reports hold the order and the data, which take time to find.
         compared: the batch sampler whose data the ranks have compared.
         applied_at: see `Report`.
@@ -89,10 +89,9 @@ class Reporter:
     """
 
     def __init__(self, feed: Feed):
-        self.obstacle = ""
-        self.caution = ""
+        self.obstacle: Obstacle | None = None
+        self.doubt: Obstacle | None = None
         self.is_inside_step = False
-        self.sizes: Sizes = ()
         self.compares = False
         self.compared: Any = None
         self.applied_at = 0
@@ -128,8 +127,8 @@ class Reporter:
             self._losses.append((row, []))
         self._losses[-1][1].append(loss)
 
-    def end_step(self) -> bool:
-        """An optimizer step has ended. Returns whether its time is that of the present sizes."""
+    def end_step(self, sizes: Sizes) -> bool:
+        """An optimizer step has ended. Returns whether its time is that of the agreed sizes."""
         self.is_inside_step = False
         self._feed.on_step()
         rows = [row for row in self._rows if row is not None]
@@ -142,8 +141,8 @@ class Reporter:
         self._unequal_steps += any(row.is_divided for row in rows)
         if is_interrupted or len(rows) not in (0, self._rows_a_step):
             return False
-        if self.sizes:
-            return all(row.sizes == self.sizes for row in rows)
+        if sizes:
+            return all(row.sizes == sizes for row in rows)
         return all(row.is_full and not row.is_divided for row in rows)
 
     @property
@@ -174,7 +173,7 @@ class Reporter:
         return Report(
             timing=timing,
             obstacle=self.obstacle or feed.obstacle,
-            caution=self.caution,
+            doubt=self.doubt,
             batch=0 if current is None else current.batch,
             least=BATCH_NORM_LEAST if has_batch_norm(model) else 1,
             reach=position + feed.ahead,

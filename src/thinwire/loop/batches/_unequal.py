@@ -27,7 +27,7 @@ from thinwire._base.fibers import inside_backward
 from thinwire._base.observing import tell
 from thinwire._base.parts import Parts
 from thinwire._base.torch_internals import inside_join, tree_leaves, tree_map_only
-from thinwire.loop.batches._balancer import Balancer, Mode
+from thinwire.loop.batches._balancer import Balancer, Policy
 from thinwire.loop.batches._feed import Feed, tensors_in
 from thinwire.loop.batches._guards import (
     SamplerLength,
@@ -39,6 +39,7 @@ from thinwire.loop.batches._guards import (
 from thinwire.loop.batches._orders import refuse_collective, samplers_in
 from thinwire.loop.batches._passes import Row
 from thinwire.loop.batches._trial import EQUAL_FLAG, Trial
+from thinwire.loop.core._division import Cause, Obstacle
 from thinwire.loop.core._losses import nodes_behind
 from thinwire.loop.data._checks import OWN_DATA
 from thinwire.loop.data._schedule import Schedule, schedule_watchers
@@ -57,6 +58,9 @@ _OUTPUT = "an output of the model that thinwire trains"
 """Marks a node of autograd's graph."""
 
 _SEVERAL_MODELS = "the script trains several models"
+_OWN_DATA = Obstacle(f"{OWN_DATA} says that the hosts have different data")
+_OWN_HOOK = Obstacle("the script's own communication hook hides the ranks' speeds", Cause.DOUBT)
+_JOIN = Obstacle("the script trains inside DDP's join()", Cause.DOUBT)
 
 _KEPT_NUMBERS = 16
 """Single numbers of the script's collectives among which its loss is looked for."""
@@ -85,7 +89,7 @@ class UnequalBatches:
         self._balancer: Balancer | None = None
         self._has_successor = False  # whether a model was wrapped after the balancer's had begun
         self._tried_kind: type | None = None
-        self._suspect = ""
+        self._suspect: Obstacle | None = None
         self._has_evaluated = False
         self._is_own_loss = False
         # Between a forward and a backward pass: what collectives overwrite, and its earlier value.
@@ -140,12 +144,12 @@ class UnequalBatches:
         if balancer is not None and balancer.is_active:
             reporter = balancer.reporter
             if self._suspect and not is_elsewhere:
-                reporter.caution = reporter.caution or self._suspect
+                reporter.doubt = reporter.doubt or self._suspect
             reporter.on_forward(is_new_row, is_elsewhere)
         if balancer is not None and (journal := balancer.hook.journal) is not None:
             row = self._feed.row
             journal.batch_factor = 1.0 if row is None else row.factor(balancer.hook.comm.rank)
-        self._suspect = ""
+        self._suspect = None
         self._has_evaluated = False
         if is_new_row and (row := self._feed.row) is not None and row.is_divided:
             self._check_divided(ddp, row)
@@ -169,43 +173,43 @@ class UnequalBatches:
         if balancer is None or (is_other and (balancer.hook.closed or self._has_successor)):
             if balancer is not None:
                 balancer.end_shares(_SEVERAL_MODELS)
-                balancer.leave()
-            if not self._is_on or (mode := self._mode_for(hook)) is None:
+                balancer.leave(Obstacle(_SEVERAL_MODELS, Cause.DOUBT))
+            if not self._is_on or (policy := self._policy_for(hook)) is None:
                 return None
-            balancer = Balancer(self._feed, self.trial, mode, self._fixed, self._on_end)
+            balancer = Balancer(self._feed, self.trial, policy, self._fixed, self._on_end)
             self._balancer = balancer
             self._has_successor = False
             self._tried_kind = type(hook.model)
         elif is_other:
-            balancer.reporter.obstacle = _SEVERAL_MODELS
+            balancer.reporter.obstacle = Obstacle(_SEVERAL_MODELS)
             balancer.end_shares(_SEVERAL_MODELS)
             return None
         balancer.attach(hook)
         if os.environ.get(OWN_DATA) == "1":
-            balancer.reporter.obstacle = f"{OWN_DATA} says that the hosts have different data"
+            balancer.reporter.obstacle = _OWN_DATA
         if not spans_run(ddp):
-            balancer.reporter.obstacle = "only some of the ranks train the model"
+            balancer.reporter.obstacle = Obstacle("only some of the ranks train the model")
         if has_other_hook(ddp) and not self._fixed:
-            balancer.leave()  # its waits can't be told from the computing
-            self._say_if_asked("the script's own communication hook hides the ranks' speeds")
+            balancer.leave(_OWN_HOOK)  # its waits can't be told from the computing
+            self._say_if_asked(_OWN_HOOK.reason)
         if inside_join(ddp):
-            balancer.leave()  # a rank without batches would come to no meeting
+            balancer.leave(_JOIN)  # a rank without batches would come to no meeting
             self._feed.stop_guessing()
-            self._say_if_asked("the script trains inside DDP's join()")
+            self._say_if_asked(_JOIN.reason)
         return balancer
 
-    def _mode_for(self, hook: AbstractHook) -> Mode | None:
+    def _policy_for(self, hook: AbstractHook) -> Policy | None:
         if self._parts is not None:
-            return Mode.FIXED if self._fixed else Mode.MEASURED
+            return Policy.FIXED if self._fixed else Policy.MEASURED
         if self.trial.has_begun:
             # Another model may not bear unequal batches, and the ranks can't start again any more.
-            return Mode.IF_UNEVEN if type(hook.model) is self._tried_kind else None
+            return Policy.IF_UNEVEN if type(hook.model) is self._tried_kind else None
         by_default = hook.goes_by_speed and current_launch().restart is not None
-        return Mode.IF_UNEVEN if by_default else Mode.ADVICE
+        return Policy.IF_UNEVEN if by_default else Policy.ADVICE
 
-    def _say_if_asked(self, obstacle: str) -> None:
+    def _say_if_asked(self, reason: str) -> None:
         if self._parts is not None and not (self._has_refused or rank()):
-            tell(f"--parts can't follow this training, because {obstacle}")
+            tell(f"--parts can't follow this training, because {reason}")
         self._has_refused = True
 
     def on_start(self) -> None:
@@ -245,7 +249,12 @@ class UnequalBatches:
         balancer = self._balancer
         if balancer is None or balancer.hook.closed:
             return _SEVERAL_MODELS
-        return balancer.obstacle or balancer.reporter.obstacle or self._feed.obstacle
+        agreed = balancer.division.batch_obstacle
+        for obstacle in (agreed, balancer.reporter.obstacle, self._feed.obstacle):
+            # A mere doubt is no reason to leave samples out.
+            if obstacle is not None and obstacle.cause is Cause.SCRIPT:
+                return obstacle.reason
+        return ""
 
     def _lost(self) -> Sequence[int]:
         if self._balancer is None or not (lost := lost_ranks(self._balancer.hook.comm)):
@@ -327,7 +336,7 @@ class UnequalBatches:
         if row.is_taken_over:
             self.trial.grown_to = max(self.trial.grown_to, own)
             if self._feed.obstacle:  # no meeting would act on it any more
-                self.trial.fail(self._feed.obstacle)
+                self.trial.fail(self._feed.obstacle.reason)
         if row.is_full and own > current.batch and not self._checked_shapes:
             self._checked_shapes = True
             self._reshaping = watch_reshaping(ddp.module, current.batch, own, self.trial.fail)
@@ -366,12 +375,12 @@ class UnequalBatches:
             return make_call(call)
         self._keep_value(args[0] if args else kwargs.get("tensor"))
         reporter = balancer.reporter
-        if balancer.is_active and not reporter.caution and assumes_equal_sizes(name, args, kwargs):
-            caution = f"the {name} at {place_in_script()} combines more than single numbers"
+        if balancer.is_active and not reporter.doubt and assumes_equal_sizes(name, args, kwargs):
+            reason = f"the {name} at {place_in_script()} combines more than single numbers"
             if reporter.is_inside_step:
-                reporter.caution = f"{caution} inside a step"
+                reporter.doubt = Obstacle(f"{reason} inside a step", Cause.DOUBT)
             else:  # it may follow an epoch or an evaluation, which the next batch will show
-                self._suspect = f"{caution} between two steps"
+                self._suspect = Obstacle(f"{reason} between two steps", Cause.DOUBT)
         with balancer.meetings.waiting():
             # All ranks must agree on whether they compare. Fixed shares begin without a meeting.
             if self.trial.has_begun or self._fixed:

@@ -22,12 +22,10 @@ class GlobalStep:
         in_rounds: whether steps are allowed only in rounds by speed.
 
     Attributes:
-        has_gone_by_speed: whether any stretch of steps by speed has begun.
-        in_stretch: whether one is under way.
+        in_stretch: whether a stretch of steps by speed is under way.
     """
 
     def __init__(self, runner: Callable[[], Runner], body: LoopBody, in_rounds: bool):
-        self.has_gone_by_speed = False
         self.in_stretch = False
         self._runner = runner
         self._body = body
@@ -80,7 +78,6 @@ class GlobalStep:
             length: the steps of the whole training, or 0 to keep what the server knows.
             steps: the global steps of the stretch, if it has a fixed number.
         """
-        self.has_gone_by_speed = True
         self.in_stretch = True
         place = Place(self.done, stride, length=length or self._body.place.length)
         self._body.place = place if steps is None else place._replace(until=self.done + steps)

@@ -28,7 +28,7 @@ On each arrow the program runs (IN_METHOD) and may wait for other ranks. `_body.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol
@@ -53,6 +53,7 @@ from thinwire.loop.base._optimizer import OptimizerPatch
 from thinwire.loop.base._settings import adopt, settings_of
 from thinwire.loop.base._wrappers import how_to_begin_again
 from thinwire.loop.core._body import LoopBody, ServedBody
+from thinwire.loop.core._division import Division
 from thinwire.loop.core._global_step import GlobalStep
 from thinwire.loop.core._length import TrainingLength
 from thinwire.loop.core._overlap import Overlap
@@ -91,23 +92,15 @@ class Choosing(Protocol):
 
     Attributes:
         pending: whether the first choice is still to come.
-        pacing_hint: how the user can allow steps by speed; "" if the loop allows them.
-        speeds: each rank's steps a second, as timed for the choice; empty if there was none.
     """
 
     pending: bool
-    pacing_hint: str
-    speeds: Sequence[float]
 
     def adopt(self, saved: str, size: int, steps: int) -> None:
         """A checkpoint of `size` ranks is about to be loaded, with its method's `repr`."""
 
     def shown(self) -> None:
         """The script has asked for one model, maybe on this rank only. Doesn't block."""
-
-    def follow_shares(self, factor: float | None) -> None:
-        """This rank's batches are about to have so many times the script's size, in place of steps
-        by speed. With None they are equal again."""
 
     def after_round(self) -> None:
         """A round of steps by speed has ended."""
@@ -163,7 +156,7 @@ class Loop:
         passes: training forward passes so far, where they are watched.
         length: knows the steps of the whole training, as far as they can be known.
         samples: the size of this rank's data set, if the script has given it.
-        has_unequal_batches: whether the ranks' batches differ, so that their steps must not.
+        division: says how the ranks divide the work. The loops of one model have the same.
         inside_ddp: whether a hook has muted a DistributedDataParallel around the model.
         before_zero_grad: called first in `optimizer.zero_grad()`.
         before_step: called first in `optimizer.step()` and in an early exchange.
@@ -200,7 +193,7 @@ class Loop:
         self.length = TrainingLength(optimizer, comm.size, lambda: self.steps)
         self.passes = 0
         self.samples: int | None = None
-        self.has_unequal_batches = False
+        self.division = Division()
         self.inside_ddp = False
 
         self.before_zero_grad: list[Callable[[], None]] = []
@@ -352,14 +345,12 @@ class Loop:
             if self.comm.rank == 0:
                 tell(f"{type(self.method).__name__} weighs the ranks by their samples: {sizes}")
 
-    def expect(self, steps: float, pacing_hint: str | None = None) -> None:
-        """Learn the training's length, and whether it can go by speed (see `Choosing`)."""
+    def expect(self, steps: float) -> None:
+        """Learn the training's length."""
         self.length.tell(steps)
         if self.fitting is not None:
             self.fitting.fit(self)
         self.cautions.length(steps)
-        if self.chooser is not None and pacing_hint is not None:
-            self.chooser.pacing_hint = pacing_hint
 
     def choose(self) -> None:
         """Let `auto` settle this step's method, before the gradient is touched. May block."""

@@ -22,6 +22,7 @@ from torch.utils.data import BatchSampler
 
 from thinwire._base.observing import tell
 from thinwire.loop.base._settings import same_setting
+from thinwire.loop.core._division import Cause, Obstacle
 from thinwire.loop.data._checks import expect_lookup
 from thinwire.loop.dealing._dealer import Dealer, order_digest
 from thinwire.loop.dealing._schedule import Schedule
@@ -29,8 +30,8 @@ from thinwire.loop.dealing._source import loop_place
 from thinwire.loop.dealing._training import WATCHED, Training
 from thinwire.tasks.fingerprint import data_difference, data_fingerprint
 
-COLLECTIVE = "the loop waits for all ranks in a collective of torch.distributed"
-IRREGULAR = "the steps take unequal numbers of batches, or read ahead"
+_COLLECTIVE = Obstacle("the loop waits for all ranks in a collective of torch.distributed")
+_IRREGULAR = Obstacle("the steps take unequal numbers of batches, or read ahead")
 _OWN_RATES = "sets the learning rate inside an epoch, and not only by a scheduler of torch"
 _OTHER_RATES = "the ranks' learning rates differ, since the script sets them by its own count"
 
@@ -40,9 +41,9 @@ class Report(NamedTuple):
 
     steps: int
     given: int
-    read_ahead: int
     rates: list[Any] | None
-    obstacle: str
+    reason: str  # of its obstacle; "" without one
+    cause: int
     data: dict[str, str]
 
 
@@ -86,13 +87,13 @@ class Epochs:
             given: the batches that the pass has given.
             entered: how many collectives the script had entered before the pass.
         """
-        training, obstacle = self._training, ""
+        training, obstacle = self._training, None
         self._given, self._collectives = given, entered
         self._place, self._telling = loop_place(), ""
         if not self._late_obstacle():  # which spares reading the source
             self._telling = training.check.why_it_tells(self.loader)
-        if self._late_obstacle():  # the meeting may come after the line that says why
-            training.set_obstacle(self._late_obstacle())
+        if seen := self._late_obstacle():  # the meeting may come after the line that says why
+            training.division.keep_steps_equal(seen)
         if not (yield from self._wait_for_method(own)):
             return
         if not self._is_watched:
@@ -129,14 +130,14 @@ class Epochs:
         while not training.deals:
             is_regular = training.attempts == first + count // self._passes
             is_regular |= self._given == self.length  # an epoch's last step may have fewer batches
-            obstacle = self._late_obstacle() or ("" if is_regular else IRREGULAR)
+            obstacle = self._late_obstacle() or (None if is_regular else _IRREGULAR)
             if count == WATCHED * self._passes and not self._has_watched_rates:
                 self._has_watched_rates = True
                 obstacle = obstacle or self._watched_obstacle()
             if obstacle:
                 training.refuse(obstacle)
                 return False
-            training.set_obstacle("")
+            training.division.keep_steps_equal(None)
             if (batch := next(own, own)) is own:
                 return False
             count += 1
@@ -145,9 +146,9 @@ class Epochs:
                 yield batch
         return self._is_watched or self.length - self._given > WATCHED * self._passes
 
-    def _watch(self, own: Iterator[Any]) -> Generator[Any, None, str]:
+    def _watch(self, own: Iterator[Any]) -> Generator[Any, None, Obstacle | None]:
         """Yield the batches of a few more steps. Returns what keeps them from being dealt."""
-        self._arrive("", self._read_data() | {"batches of the first step": str(self._given)})
+        self._arrive(None, self._read_data() | {"batches of the first step": str(self._given)})
         training, first = self._training, self._training.attempts
         regular = self._is_watched = True
         for count, batch in zip(range(1, WATCHED * self._passes + 1), own, strict=False):
@@ -155,12 +156,12 @@ class Epochs:
             with self._schedule.watching():
                 yield batch
             regular &= training.attempts == first + count // self._passes
-        return self._watched_obstacle() or ("" if regular else IRREGULAR)
+        return self._watched_obstacle() or (None if regular else _IRREGULAR)
 
-    def _watched_obstacle(self) -> str:
+    def _watched_obstacle(self) -> Obstacle | None:
         if len({loop.steps + loop.decisions.skipped for loop in self._training.loops}) > 1:
-            return "the optimizers don't step together"
-        return self._late_obstacle() or self._training.check.why_it_averages()
+            return Obstacle("the optimizers don't step together")
+        return self._late_obstacle() or _obstacle(self._training.check.why_it_averages())
 
     def _read_data(self) -> dict[str, str]:
         """Learn the order of the pass. Returns what must be equal on all ranks."""
@@ -173,12 +174,12 @@ class Epochs:
         data["order"] = order_digest(self.dealer.order)
         return data
 
-    def _late_obstacle(self) -> str:
+    def _late_obstacle(self) -> Obstacle | None:
         if self._training.peers.collectives > self._collectives:
-            return COLLECTIVE
+            return _COLLECTIVE
         if self._schedule.is_by_own_count and not self._telling:
-            return f"the loop at {self._place} {_OWN_RATES}"
-        return self._telling
+            return Obstacle(f"the loop at {self._place} {_OWN_RATES}", Cause.RATES)
+        return _obstacle(self._telling)
 
     def _own(self, rows: range) -> Iterator[Any]:
         self._given += len(rows)
@@ -212,13 +213,12 @@ class Epochs:
         yield from self._step(batches)
         self._set_steps(self._loop.steps)
 
-    def _arrive(self, obstacle: str, data: dict[str, str]) -> None:
+    def _arrive(self, obstacle: Obstacle | None, data: dict[str, str]) -> None:
         """Send this rank's report for the next meeting."""
         # Scripts may leave out the scheduler's step where their GradScaler has skipped.
         rates = None if self._training.skipped else self._schedule.rates()
-        read_ahead = self.dealer.read_ahead(self._passes)
-        obstacle = self._late_obstacle() or obstacle
-        report = Report(self._loop.steps, self._given, read_ahead, rates, obstacle, data)
+        reason, cause, _ = self._late_obstacle() or obstacle or Obstacle("")
+        report = Report(self._loop.steps, self._given, rates, reason, cause.value, data)
         self._training.peers.arrive(list(report))
 
     def _reports(self) -> Generator[Any, None, list[Report]]:
@@ -239,12 +239,12 @@ class Epochs:
         """The same, and act on any obstacle that they show."""
         training, reports = self._training, (yield from self._reports())
         obstacles = list(_obstacles(reports))
-        training.has_own_rates |= any(x.endswith((_OWN_RATES, _OTHER_RATES)) for x in obstacles)
-        if obstacle := next(iter(obstacles), ""):
-            (training.stop_dealing if training.has_dealt else training.refuse)(obstacle)
+        training.has_own_rates |= any(obstacle.cause is Cause.RATES for obstacle in obstacles)
+        if obstacles:
+            (training.stop_dealing if training.has_dealt else training.refuse)(obstacles[0])
         return reports
 
-    def _first_row(self, obstacle: str) -> Generator[Any, None, int]:
+    def _first_row(self, obstacle: Obstacle | None) -> Generator[Any, None, int]:
         """The row from which all ranks deal, unless they refuse the training now. May block."""
         training = self._training
         if self.has_dealt:
@@ -260,7 +260,7 @@ class Epochs:
         self._has_unread = not obstacle
         if obstacle and (watched := (yield from self._reports())):
             # A rank without an obstacle is taking batches by now, so this one must too.
-            may_refuse = all(report.obstacle for report in watched) and not training.has_dealt
+            may_refuse = all(report.reason for report in watched) and not training.has_dealt
             (training.refuse if may_refuse else training.stop_dealing)(obstacle)
         if not training.refused:
             self._set_steps(max(report.steps for report in reports) + WATCHED)
@@ -276,7 +276,7 @@ class Epochs:
         if self._has_unread:
             self._has_unread = False
             yield from self._meet()
-        self._arrive("", self._to_compare)
+        self._arrive(None, self._to_compare)
         if reports := (yield from self._meet()):
             self._set_steps(max(report.steps for report in reports))
             training.set_in_step(True)
@@ -324,14 +324,18 @@ class Epochs:
             training.left_early = True
 
 
-def _obstacles(reports: Sequence[Report]) -> Iterator[str]:
-    yield from (report.obstacle for report in reports if report.obstacle)
+def _obstacle(reason: str) -> Obstacle | None:
+    return Obstacle(reason) if reason else None
+
+
+def _obstacles(reports: Sequence[Report]) -> Iterator[Obstacle]:
+    yield from (Obstacle(report.reason, Cause(report.cause)) for report in reports if report.reason)
     for report in reports:
         if difference := data_difference(reports[0].data, report.data):
-            yield f"the ranks' loaders differ ({difference})"
+            yield Obstacle(f"the ranks' loaders differ ({difference})")
     rates = [report.rates for report in reports if report.rates is not None]
     if not all(same_setting(other, rates[0]) for other in rates):
-        yield _OTHER_RATES
+        yield Obstacle(_OTHER_RATES, Cause.RATES)
 
 
 def order_of(loader: Any) -> list[list[int]]:

@@ -10,6 +10,7 @@ from typing import Any
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from thinwire._base.patching import patch, this_thread
+from thinwire.loop.core._division import Mode, Obstacle
 from thinwire.loop.core._running import running
 from thinwire.loop.data._loaders import is_plain
 from thinwire.loop.dealing._epoch import Epochs, order_of
@@ -97,9 +98,9 @@ class DealtLoaders:
             attempts, collectives = counts if training is before else (0, 0)
             if training is None or training.attempts == attempts:
                 continue
-            if obstacle := self._why_not(training, loader, given):
+            if reason := self._why_not(training, loader, given):
                 for known in self._trainings.values():
-                    known.set_obstacle(obstacle)
+                    known.division.keep_steps_equal(Obstacle(reason))
             elif not (training.refused or training.busy):
                 if self._epochs is None or self._epochs.loader is not loader:
                     self._epochs = Epochs(training, loader, given)
@@ -118,7 +119,7 @@ class DealtLoaders:
             return reason
         if list(running) != training.loops:
             return "the script trains several models"
-        if training.loops[0].has_unequal_batches and training.deals:
+        if training.division.mode is Mode.UNEQUAL_BATCHES and training.deals:
             return "their batches have unequal sizes instead"
         if (sampler.rank, sampler.num_replicas) != (comm.rank, comm.size):
             return "the DistributedSampler doesn't divide the data among all ranks"

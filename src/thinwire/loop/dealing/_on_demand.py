@@ -195,6 +195,7 @@ class OnDemand:
             load(step)
         for rank in range(self._comm.size):
             self._desk.note_given(rank, self._first_step + 1)
+        self._loops[0].division.has_gone_by_speed = True
         for loop in self._loops:
             loop.global_step.begin_stretch(0, loop.length.told)
 

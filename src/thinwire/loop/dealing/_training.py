@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from thinwire._base.advice import method_words
 from thinwire._base.observing import tell
+from thinwire.loop.core._division import Obstacle
 from thinwire.loop.dealing._on_demand import OnDemand
 from thinwire.loop.dealing._peers import Peers
 from thinwire.loop.dealing._source import LoopCheck
@@ -17,7 +18,10 @@ WATCHED = 3
 _LEAD = 8
 """Where nothing is dealt, a rank waits after so many steps for those that are as many behind."""
 
-LEFT_EARLY = "a rank has left the loop early, so they may not end together"
+_LEFT_EARLY = Obstacle("a rank has left the loop early, so they may not end together")
+_NO_LOADER = Obstacle(
+    "the loop doesn't take its batches directly from a plain DataLoader with a DistributedSampler"
+)
 
 
 def tell_of_equal_steps(method: Method, reason: str) -> None:
@@ -41,7 +45,7 @@ class Training:
     Attributes:
         on_demand: gives the steps.
         check: says whether the loop could tell.
-        obstacle: why nothing is dealt, as far as that is known.
+        division: has the obstacle if nothing can be dealt.
         refused: whether no further pass is dealt.
         has_dealt: whether one has been.
         has_own_rates: whether the script has turned out to set rates itself, on any rank.
@@ -63,10 +67,8 @@ class Training:
         self.on_demand = OnDemand(loops)
         self._updates_before = 0
         self._has_warned = False
-        self.set_obstacle(
-            "the loop doesn't take its batches directly from a plain DataLoader with a "
-            "DistributedSampler"
-        )
+        self.division = first.division
+        self.division.keep_steps_equal(_NO_LOADER)
         for loop in loops:
             loop.decisions.count_skipped_steps(loop.method)
         first.after_step.append(self._after_step)
@@ -90,33 +92,27 @@ class Training:
         """Steps that this rank has taken or skipped."""
         return self.updates + self.skipped
 
-    def set_obstacle(self, reason: str) -> None:
-        """Say why nothing can be dealt. With "", `auto` may choose steps by speed."""
-        self.obstacle = reason
-        if (chooser := self.loops[0].chooser) is not None:
-            chooser.pacing_hint = reason and f"this script keeps equal steps, because {reason}"
-
     def set_in_step(self, in_step: bool) -> None:
         """Say whether all ranks pass the same step numbers."""
         for loop in self.loops:
             loop.global_step.set_in_step(in_step)
 
-    def stop_dealing(self, reason: str) -> None:
+    def stop_dealing(self, obstacle: Obstacle) -> None:
         """An obstacle has shown after the ranks' own counts of steps have drifted apart."""
         first = self.loops[0]
         if not (self._has_warned or first.comm.rank):
             first.cautions.warn(
-                f"has given faster ranks more batches, but by step {first.steps} {reason}. All "
-                f"ranks get equally many from now on. {method_words('auto', pace='equal')} suits "
-                "this script better"
+                f"has given faster ranks more batches, but by step {first.steps} "
+                f"{obstacle.reason}. All ranks get equally many from now on. "
+                f"{method_words('auto', pace='equal')} suits this script better"
             )
         self._has_warned = True
         self.on_demand.even = True
 
-    def refuse(self, reason: str) -> None:
+    def refuse(self, obstacle: Obstacle) -> None:
         """Deal no further pass."""
         self.refused = True
-        self.set_obstacle(reason)
+        self.division.keep_steps_equal(obstacle)
 
     def _finish(self) -> None:
         self._tell_of_leaving()
@@ -125,7 +121,7 @@ class Training:
     def _tell_of_leaving(self) -> None:
         # Not at once, because an error of the script also leaves the loop.
         if self.left_early:
-            self.stop_dealing(LEFT_EARLY)
+            self.stop_dealing(_LEFT_EARLY)
 
     def _after_step(self) -> None:
         loop = self.loops[0]
@@ -139,7 +135,8 @@ class Training:
             for each in self.loops:
                 each.global_step.tell_length(length)
         is_known = self.updates - self._updates_before == 2 + WATCHED
-        if is_known and self.obstacle and not (self.has_dealt or loop.comm.rank):
-            tell_of_equal_steps(loop.method, self.obstacle)
+        obstacle = self.division.step_obstacle
+        if is_known and obstacle and not (self.has_dealt or loop.comm.rank):
+            tell_of_equal_steps(loop.method, obstacle.reason)
         if not self.busy and loop.steps % _LEAD == 0:
             self.peers.keep_near(_LEAD)

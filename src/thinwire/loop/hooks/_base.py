@@ -17,6 +17,7 @@ from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.errors import InputError
 from thinwire.loop.base._control import Control, LoopComm, connect_ranks
 from thinwire.loop.base._wrappers import ranks_of
+from thinwire.loop.core._division import Division
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._running import at_exit, running
 from thinwire.loop.observer._model_hooks import members
@@ -86,6 +87,7 @@ class AbstractHook(ABC):
         self.model, self.length = model, 0
         self.before_training: Callable[[], None] = lambda: None
         self.undo = contextlib.ExitStack()
+        self._division = Division()
         self._closed = False
         self._last: Part | None = None
 
@@ -93,6 +95,11 @@ class AbstractHook(ABC):
     def method(self) -> Method:
         """The method at work; under `auto` it can change during the training."""
         return self.loops[0].method if self.loops else self._method
+
+    @property
+    def division(self) -> Division:
+        """How the ranks divide the work in the present stage of the training."""
+        return self.loops[0].division if self.loops else self._division
 
     @functools.cached_property
     def cautions(self) -> Cautions:
@@ -102,10 +109,10 @@ class AbstractHook(ABC):
     def check_optimizers(self, optimizers: Sequence[Any]) -> None:  # noqa: B027
         """Warn where a method on buckets doesn't suit them. A loop checks its own optimizer."""
 
-    def expect(self, steps: float, pacing_hint: str | None = None) -> None:
+    def expect(self, steps: float) -> None:
         """See `Loop.expect`."""
         if self.loops:
-            self.loops[0].expect(steps, pacing_hint)
+            self.loops[0].expect(steps)
         else:
             self.length = int(steps) if 0 < steps < math.inf else 0
             self.cautions.length(steps)

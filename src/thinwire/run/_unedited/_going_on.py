@@ -122,7 +122,7 @@ class GoingOn:
         self._journal = self._journal if loop.journal is None else loop.journal
         self._steps = loop.steps
         row = None if self.unequal is None else self.unequal.row
-        if row is None and loop.global_step.has_gone_by_speed:
+        if row is None and loop.division.has_gone_by_speed:
             self._left_out.on_dealt_batch(loop, num_samples([*args, kwargs]))
         elif row is None:
             self._left_out.on_batch(loop, [num_samples([*args, kwargs])] * size())

@@ -1,0 +1,90 @@
+"""How the ranks divide the work of one model's training, and what keeps it equal.
+
+    EQUAL ◄──► UNEQUAL_BATCHES   `batches` gives faster ranks more samples of each step
+      └──────► ON_DEMAND         `dealing` or `tw.rounds` gives them more steps
+
+Those decide, each from what the ranks have told each other, and write the outcome here. To learn
+why a run's work stays equal, stop in `keep_batches_equal` or in `keep_steps_equal`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from enum import Enum, auto
+from typing import NamedTuple
+
+from thinwire._base.advice import worded
+
+
+class Mode(Enum):
+    """What a faster rank gets."""
+
+    EQUAL = auto()
+    UNEQUAL_BATCHES = auto()
+    ON_DEMAND = auto()
+
+
+class Cause(Enum):
+    """The kind of an obstacle. The values travel between the ranks."""
+
+    SCRIPT = 0  # the script or its loader is known to need DDP's division
+    RATES = 1  # the script sets the learning rate itself, so its schedulers can't be held back
+    DOUBT = 2  # it may need that division, or the ranks' speeds can't be followed
+    NO_GAIN = 3  # no other division is possible and faster
+
+
+class Obstacle(NamedTuple):
+    """Why faster ranks don't get more work. Code goes by the cause, and only prints the texts.
+
+    Attributes:
+        reason: completes "because …".
+        remedy: what the user can do about it; "" if that isn't known.
+    """
+
+    reason: str
+    cause: Cause = Cause.SCRIPT
+    remedy: str = ""
+
+
+class Division:
+    """The division of the work in one stage of a model's training. All its loops share one.
+
+    Attributes:
+        sizes: the samples of each rank that the ranks have last agreed on; none for equal ones.
+            They take effect some steps later, since a loader reads ahead.
+        batch_factor: this rank's batch over the script's; None with equal batches. It is also
+            known while there are no sizes: for fixed parts, and while a new loader is measured.
+        speeds: each rank's steps a second, as timed for the choice of a method; empty without one.
+        has_gone_by_speed: whether the ranks have begun to take different numbers of steps.
+        batch_obstacle: why the batches' sizes don't follow the speeds; None while they may.
+        step_obstacle: why the numbers of steps can't, as far as this rank knows; None if they can.
+    """
+
+    def __init__(self) -> None:
+        self.sizes: tuple[int, ...] = ()
+        self.batch_factor: float | None = None
+        self.speeds: Sequence[float] = ()
+        self.has_gone_by_speed = False
+        self.batch_obstacle: Obstacle | None = None
+        remedy = worded(
+            code="write the loop with tw.rounds()",
+            flags="they need Transformers' Trainer, or a DDP loop over a plain DataLoader",
+        )
+        self.step_obstacle: Obstacle | None = Obstacle("the loop counts its steps", remedy=remedy)
+
+    @property
+    def mode(self) -> Mode:
+        """The present one. Unequal batches rule out that a loader's batches go on demand."""
+        if self.batch_factor is not None:
+            return Mode.UNEQUAL_BATCHES
+        return Mode.ON_DEMAND if self.has_gone_by_speed else Mode.EQUAL
+
+    def keep_batches_equal(self, obstacle: Obstacle) -> None:
+        """The batches are equal, or are about to be."""
+        self.sizes = ()
+        self.batch_factor = None
+        self.batch_obstacle = obstacle
+
+    def keep_steps_equal(self, obstacle: Obstacle | None) -> None:
+        """Say why the loop can't take steps by speed. With None, `auto` may choose them."""
+        self.step_obstacle = obstacle
