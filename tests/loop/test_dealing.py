@@ -26,7 +26,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 import thinwire as tw
 from thinwire.loop.base import _links
 from thinwire.loop.core._timing import StepTimer
-from thinwire.loop.dealing._on_demand import Desk, Request
+from thinwire.loop.dealing._on_demand import Desk, Request, desks
 from thinwire.loop.dealing._source import LoopCheck
 from thinwire.loop.interface import DealtLoaders
 
@@ -367,6 +367,16 @@ def test_auto_keeps_equal_steps_where_the_script_or_the_user_needs_them(loop, re
         globals()[loop](s)
     assert reason in s.told
     assert s.seen == list(s.loader.sampler)
+
+
+@on_hosts
+@pytest.mark.parametrize("loop", ["with_a_collective", "plainly"])
+def test_rank_0_hands_out_steps_only_once_the_method_goes_by_speed(loop):
+    with script(AUTO, rows=40) as s:
+        s.follow()
+        assert not desks
+        globals()[loop](s)
+        assert gathered(bool(desks)) == [loop == "plainly", False]
 
 
 @on_hosts

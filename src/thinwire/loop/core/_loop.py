@@ -161,6 +161,7 @@ class Loop:
         before_zero_grad: called first in `optimizer.zero_grad()`.
         before_step: called first in `optimizer.step()` and in an early exchange.
         after_step: called after each step.
+        after_switch: called when the loop has got another method.
         before_finish: called before the method is run to its end.
         before_last_exchange: called after that, once it is known whether other ranks take further
             steps, which it is told. Only for a loop that `ends_at_rest`.
@@ -199,6 +200,7 @@ class Loop:
         self.before_zero_grad: list[Callable[[], None]] = []
         self.before_step: list[Callable[[], None]] = []
         self.after_step: list[Callable[[], None]] = []
+        self.after_switch: list[Callable[[], None]] = []
         self.before_finish: list[Callable[[], None]] = []
         self.before_last_exchange: Callable[[bool], None] | None = None
         self.after_last_step: Callable[[Loop], None] = lambda loop: None
@@ -376,6 +378,8 @@ class Loop:
         self.body.weighs_updates = takes_local_steps(method)
         self.decisions.follow(method)
         self.runner.switch(method)
+        for call in self.after_switch:
+            call()
 
     def keep(self, journal: Journal) -> None:
         """Write the training's steps and logged values to this journal from now on."""

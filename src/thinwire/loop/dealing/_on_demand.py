@@ -148,6 +148,7 @@ class OnDemand:
 
     Attributes:
         even: see `Request`.
+        is_open: whether rank 0 hands out steps. No task runs before the method goes by speed.
     """
 
     def __init__(self, loops: Sequence[Loop]):
@@ -156,13 +157,7 @@ class OnDemand:
         self._comm = comm = loops[0].comm
         self._desk = Desk(comm.size)
         self._line: Comm | None = None
-        if comm.rank:
-            self._line = comm.start(lambda inner: inner, _TASK).wait()  # which has the task's tags
-            loops[0].before_finish.append(self._end)
-        else:
-            comm.start(self._desk.serve, _TASK)
-            desks[loops[0]] = self._desk
-            loops[0].stops.append(lambda: desks.pop(loops[0], None))
+        self.is_open = False
         self._load: Callable[[int], None] = lambda _: None
         self._stretch = self._num_rows = self._row = self._done = self._read_ahead = 0
         self._first_step = 0
@@ -171,6 +166,24 @@ class OnDemand:
         self._asked: deque[tuple[int, float]] = deque()  # the stretch and time of each open request
         self._step_times: deque[float] = deque(maxlen=16)
         self._trips: deque[float] = deque(maxlen=32)
+        self._open_if_by_speed()
+        loops[0].after_switch.append(self._open_if_by_speed)
+
+    def _open_if_by_speed(self) -> None:
+        """The desk waits for every rank's end, so all ranks must open, or none. They do, since they
+        switch methods together."""
+        first = self._loops[0]
+        # A simulation opens at once, so that its times and bytes stay those of earlier runs.
+        if self.is_open or not (first.method.follows_speed or self._comm.simulated):
+            return
+        self.is_open = True
+        if self._comm.rank:
+            self._line = self._comm.start(lambda inner: inner, _TASK).wait()  # with the task's tags
+            first.before_finish.append(self._end)
+        else:
+            self._comm.start(self._desk.serve, _TASK)
+            desks[first] = self._desk
+            first.stops.append(lambda: desks.pop(first, None))
 
     @property
     def num_held(self) -> int:
@@ -185,6 +198,7 @@ class OnDemand:
             load: called with the number of each step, as soon as that is this rank's.
             read_ahead: the steps that the loader's workers want to know ahead.
         """
+        assert self.is_open
         self._stretch += 1
         self._num_rows, self._load, self._read_ahead = num_rows, load, read_ahead
         self._row = self._done = 0

@@ -115,8 +115,9 @@ class Training:
         self.division.keep_steps_equal(obstacle)
 
     def _finish(self) -> None:
-        self._tell_of_leaving()
-        self.peers.leave()
+        if self.on_demand.is_open:  # or else no rank waits for this one
+            self._tell_of_leaving()
+            self.peers.leave()
 
     def _tell_of_leaving(self) -> None:
         # Not at once, because an error of the script also leaves the loop.
