@@ -189,17 +189,17 @@ class PacedTrainer:
         if done > self._stretch_end:
             self._begin_stretch()
         trained = []
-        for column in self._steps.columns():
+        for owner in self._steps.owners():
             batches: list[Any] = []
             for _try in self._pacer.tries(done):
-                batches = batches or list(self._dealer.take(self._position, self._passes, column))
+                batches = batches or list(self._dealer.take(self._position, self._passes, owner))
                 self._local_step(backward, model, batches)
             trained += batches
         self._count_inputs(trained)
         self._loop.global_step.jump_to(done)
         if self._loop.journal is not None:
             self._loop.journal.steps = done
-        self._steps.end_row()
+        self._steps.end_global_step()
         return self._loss
 
     def _begin_stretch(self) -> None:
@@ -207,7 +207,7 @@ class PacedTrainer:
         the Trainer makes them meet."""
         state, dealer, passes = self._trainer.state, self._dealer, self._passes
         done = state.global_step
-        lengths = [state.max_steps - done, -((self._position - dealer.num_rows) // passes)]
+        lengths = [state.max_steps - done, -((self._position - dealer.num_batches) // passes)]
         if isinstance(self._steps, OnDemand):
             lengths += [period - done % period for period in self._periods]
         length = max(1, min(lengths))

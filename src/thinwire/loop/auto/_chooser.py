@@ -20,7 +20,7 @@ from functools import partial
 from thinwire._base.advice import method_words
 from thinwire.loop.auto._drift import GradientSigns
 from thinwire.loop.auto._merges import MergeCheck
-from thinwire.loop.auto._reviews import Report, Reviews
+from thinwire.loop.auto._reviews import Reviews, TimesReport
 from thinwire.loop.base._links import Link, spare_host_memory, time_link
 from thinwire.loop.core._division import Mode
 from thinwire.loop.core._loop import Loop
@@ -430,7 +430,7 @@ class Chooser:
         counts = [loop.steps for loop in self._loops]
         if not self._is_reviewing or min(counts) < reviews.due:
             return
-        own = Report(
+        own = TimesReport(
             steps=counts[0] if len(set(counts)) == 1 else -1,
             step_time=timer.mean() if timer.seconds else 0.0,
             waited=timer.waited / max(len(timer.seconds), 1),
@@ -443,7 +443,7 @@ class Chooser:
                 self._review(reports)
         timer.clear()
 
-    def _review(self, reports: Sequence[Report]) -> None:
+    def _review(self, reports: Sequence[TimesReport]) -> None:
         if self._signs.shows_other_data([report.signs for report in reports]):
             self._say(
                 "the ranks' gradients keep pulling in different directions, as when their data "

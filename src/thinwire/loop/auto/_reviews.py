@@ -13,7 +13,7 @@ _LEAST_SECONDS = 1.0
 """Between two reviews."""
 
 
-class Report(NamedTuple):
+class TimesReport(NamedTuple):
     """One rank's steps since the last review.
 
     Attributes:
@@ -64,7 +64,7 @@ class Reviews:
             self.due = math.inf
             self._gather.leave()
 
-    def hold(self, own: Report, steps: int, is_watching: bool) -> list[Report]:
+    def hold(self, own: TimesReport, steps: int, is_watching: bool) -> list[TimesReport]:
         """Return all ranks' last reports, or none. All ranks call at the same step. May block.
 
         Args:
@@ -81,11 +81,11 @@ class Reviews:
             self.due = steps + max(stride, _LEAST_STEPS)
         return reports
 
-    def _read(self) -> list[Report]:
+    def _read(self) -> list[TimesReport]:
         if not self._has_posted:
             return []
         self._has_posted = False
-        reports = [Report(*values) for values in self._gather.wait()]
+        reports = [TimesReport(*values) for values in self._gather.wait()]
         steps = {report.steps for report in reports}
         if len(reports) < self._size or len(steps) > 1 or min(steps) < 0:
             self.leave()  # no step is left at which all could change together

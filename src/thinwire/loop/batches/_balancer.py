@@ -5,8 +5,8 @@
                           │  └ the samplers and the data are compared, and the shares are set
                           └ the times are compared. If they are alike, a default run stops here
 
-All ranks decide from the same reports, and so alike. New shares hold from a row that no rank's
-loader has drawn by then.
+All ranks decide from the same reports, and so alike. New shares hold from a global batch that no
+rank's loader has drawn by then.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from thinwire._base import log
 from thinwire.loop.batches._feed import Feed
 from thinwire.loop.batches._loss_kind import LossKind
 from thinwire.loop.batches._meetings import Meetings
-from thinwire.loop.batches._passes import Row
+from thinwire.loop.batches._passes import GlobalBatch
 from thinwire.loop.batches._report import BATCH_NORM_LEAST, Report, Reporter
 from thinwire.loop.batches._room import largest_batches
 from thinwire.loop.batches._sizes import (
@@ -81,7 +81,7 @@ class Balancer:
     passes. The meetings call it back.
 
     Args:
-        feed: cuts the rows.
+        feed: cuts the global batches.
         trial: that of this process.
         policy: what the user has asked for.
         fixed: the parts under `Policy.FIXED`.
@@ -169,23 +169,23 @@ class Balancer:
     def gradient_weight(self) -> float:
         """The factor on the loss of the present batch. With equal weights the mean of the ranks'
         gradients is DDP's if the loss is a sum, and is unbiased if it is a mean."""
-        row = self._feed.row
-        if row is not None and row.is_taken_over:
-            return self._survivors_weight(row)
-        if row is None or not row.is_divided or self.loss.kind != "mean":
+        global_batch = self._feed.global_batch
+        if global_batch is not None and global_batch.is_taken_over:
+            return self._survivors_weight(global_batch)
+        if global_batch is None or not global_batch.is_divided or self.loss.kind != "mean":
             return 1.0
         if self.hook.closed or takes_local_steps(self.hook.method):
             return 1.0  # Adam and clipping would cancel it, so the updates get the weight
-        return row.factor(self.hook.comm.rank)
+        return global_batch.factor(self.hook.comm.rank)
 
-    def _survivors_weight(self, row: Row) -> float:
+    def _survivors_weight(self, global_batch: GlobalBatch) -> float:
         """The methods take the survivors' mean, although their batches hold all ranks' samples."""
-        survivors = sum(size > 0 for size in row.sizes) / len(row.sizes)
+        survivors = sum(size > 0 for size in global_batch.sizes) / len(global_batch.sizes)
         if self.loss.kind == "sum" or (self.loss.kind is None and self.grown_loss.is_sum):
             return survivors * self.grown_loss.divided_by
         if self.hook.closed or takes_local_steps(self.hook.method):
             return 1.0
-        return survivors * row.factor(self.hook.comm.rank)
+        return survivors * global_batch.factor(self.hook.comm.rank)
 
     @property
     def _sizes(self) -> Sizes:
@@ -397,9 +397,9 @@ class Balancer:
 
     def _apply(self, sizes: Sizes, reports: Sequence[Report]) -> int:
         """Give the feed new sizes, or with none equal ones. Returns about their first step."""
-        rows_a_step = max(report.rows_a_step for report in reports)
+        batches_a_step = max(report.batches_a_step for report in reports)
         # One step more than has passed since the reports, for a rank that has skipped one.
-        margin = (self.meetings.read_at - self.meetings.post_at + 1) * rows_a_step
+        margin = (self.meetings.read_at - self.meetings.post_at + 1) * batches_a_step
         position = max(report.reach for report in reports) + margin
         self.division.sizes = sizes
         if sizes:
@@ -407,7 +407,7 @@ class Balancer:
         if self._feed.current is not None:
             parts = self._fixed if sizes and self._fixed else sizes
             self.reporter.applied_at = self._feed.set_shares(position, parts, self._least)
-        lag = math.ceil((position - min(report.position for report in reports)) / rows_a_step)
+        lag = math.ceil((position - min(report.position for report in reports)) / batches_a_step)
         self._changes_at = self.meetings.post_at + lag + 1
         return self.meetings.steps_before + self._changes_at
 
@@ -416,7 +416,7 @@ class Balancer:
     ) -> None:
         self.meetings.timer.clear()
         # A loader's workers deliver in bursts, of which the timed steps must hold one.
-        ahead = max((x.reach - x.position) // x.rows_a_step for x in reports)
+        ahead = max((x.reach - x.position) // x.batches_a_step for x in reports)
         timed = max(_TIMED, min(ahead, 8 * _TIMED))
         now = self.meetings.read_at
         if has_changed:  # the first step with a new shape is slow

@@ -1,6 +1,6 @@
 """Cuts a loader's global batches by the ranks' shares, and follows which batch a script trains on.
 
-`_passes.py` explains rows, their positions, and the stages through which they go.
+`_passes.py` explains global batches, their positions, and the stages through which they go.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from thinwire._base.torch_internals import (
     tree_leaves,
 )
 from thinwire.loop.batches._orders import plain_indices, samplers_in
-from thinwire.loop.batches._passes import Pass, Row
+from thinwire.loop.batches._passes import GlobalBatch, Pass
 from thinwire.loop.batches._sizes import in_proportion
 from thinwire.loop.batches._takeover import taken_over
 from thinwire.loop.core._division import Obstacle
@@ -34,7 +34,7 @@ _MOST_AHEAD = 8
 """Batches that a script is taken to hold at a step's end. It has skipped any further ones."""
 
 _SEARCHED = 64
-"""Earlier rows among which an input's size is looked for, if the script holds more batches."""
+"""Earlier batches among which an input's size is looked for, if the script holds more."""
 
 
 class _Layout(NamedTuple):
@@ -45,10 +45,10 @@ class _Layout(NamedTuple):
 
 
 class Shares(NamedTuple):
-    """The proportions in which one loader's rows are cut, from a position on.
+    """The proportions in which one loader's global batches are cut, from a position on.
 
     Attributes:
-        position: the first row that gets them.
+        position: the first global batch that gets them.
         batches: refers to the loader's batch sampler.
         parts: each rank's proportion.
         least: the smallest size that a batch is given.
@@ -66,8 +66,8 @@ class Feed:
     Args:
         rank: this process's rank.
         size: the number of ranks.
-        fixed: the parts that hold from the first step; None if rows are cut only by `set_shares`.
-        on_fixed: called with each row that is cut by those parts.
+        fixed: the parts that hold from the first step; None if only `set_shares` gives any.
+        on_fixed: called with each global batch that is cut by those parts.
         on_skip: called with the reason if the script skips batches of a size that is new to it.
 
     Attributes:
@@ -75,7 +75,7 @@ class Feed:
         models: the wrapped models, whose mode says whether a new pass is going to train.
         named: the batch sampler of a trainer's loader. A Trainer reads it in evaluation mode.
         allowed_skips: batches of a new size that may be skipped, as a script skips bad ones.
-        ahead: the most rows that were lately drawn before their step had ended.
+        ahead: the most batches that were lately drawn before their step had ended.
         shapes_vary: whether the inputs' sizes have depended on more than their number of samples.
         num_requests: how often a loader has been asked for a batch.
         lost: returns the lost ranks whose samples the others take over.
@@ -86,7 +86,7 @@ class Feed:
         rank: int,
         size: int,
         fixed: tuple[float, ...] | None,
-        on_fixed: Callable[[Row], None],
+        on_fixed: Callable[[GlobalBatch], None],
         on_skip: Callable[[str], None],
     ):
         self.current: Pass | None = None
@@ -123,12 +123,12 @@ class Feed:
         undo.callback(observer.batch.listen(Listener.UNEQUAL, self._deliver))
 
     @property
-    def row(self) -> Row | None:
-        """The row that the script trains on, if its loader could be divided."""
+    def global_batch(self) -> GlobalBatch | None:
+        """The global batch that the script trains on, if its loader could be divided."""
         current = self.current
-        if current is None or not 0 <= current.current < len(current.rows):
+        if current is None or not 0 <= current.current < len(current.drawn):
             return None
-        return current.rows[current.current]
+        return current.drawn[current.current]
 
     @property
     def obstacle(self) -> Obstacle | None:
@@ -143,22 +143,22 @@ class Feed:
         return any(other is not self.current for other in self._active)
 
     @property
-    def rows_ahead(self) -> list[Row]:
-        """The rows after the present one that are cut already."""
+    def drawn_ahead(self) -> list[GlobalBatch]:
+        """The global batches after the present one that are cut already."""
         current = self.current
-        return [] if current is None else current.rows[current.current + 1 :]
+        return [] if current is None else current.drawn[current.current + 1 :]
 
     def set_shares(self, position: int, parts: Sequence[float], least: int) -> int:
-        """Cut the training's rows in these proportions from a position on, and no other loader's.
+        """Cut the training's batches in these proportions from a position on, and no others.
 
         Returns:
-            The position from which they really hold, since a row that has been drawn stays.
+            The position from which they really hold, since a batch that has been drawn stays.
         """
         assert self.current is not None
         shares = Shares(position, _reference(self.current.batches), tuple(parts), least)
         self._schedule = [*self._schedule[-4:], shares]
         same = [x for x in self._passes.values() if x.batches is self.current.batches]
-        return max([position, *(x.offset + len(x.rows) for x in same if not x.evaluates)])
+        return max([position, *(x.offset + len(x.drawn) for x in same if not x.evaluates)])
 
     def stop_guessing(self) -> None:
         """Give the fixed parts to no further loader."""
@@ -171,18 +171,19 @@ class Feed:
         own = plain(iterator)
         if one_pass.order is None:
             return own
-        index = len(one_pass.rows)
+        index = len(one_pass.drawn)
         one_pass.batch = one_pass.batch or len(own)
         is_full = len(own) == one_pass.batch
-        row = Row(one_pass.offset + index, (len(own),) * self._size, False, is_full)
-        shares = self._shares_at(one_pass, row.position)
+        sizes = (len(own),) * self._size
+        global_batch = GlobalBatch(one_pass.offset + index, sizes, False, is_full)
+        shares = self._shares_at(one_pass, global_batch.position)
         is_trained = self.current is not None and self.current.batches is one_pass.batches
         lost = self.lost() if is_trained and not one_pass.evaluates else ()
         if shares is not None or lost:
-            own, row = self._cut(one_pass, row, own, shares, lost)
-        one_pass.rows.append(row)
-        if row.is_divided and one_pass.guessed and not lost:
-            self._on_fixed(row)
+            own, global_batch = self._cut(one_pass, global_batch, own, shares, lost)
+        one_pass.drawn.append(global_batch)
+        if global_batch.is_divided and one_pass.guessed and not lost:
+            self._on_fixed(global_batch)
         return own
 
     def _pass_of(self, iterator: Any) -> Pass:
@@ -222,16 +223,21 @@ class Feed:
         return None
 
     def _cut(
-        self, one_pass: Pass, row: Row, own: Any, shares: Shares | None, lost: Sequence[int]
-    ) -> tuple[Any, Row]:
-        rows = one_pass.all_rows()
-        index = len(one_pass.rows)
-        if not rows:
-            return own, row
-        if index >= len(rows) or rows[index][self._rank] != plain_indices(own):
+        self,
+        one_pass: Pass,
+        even: GlobalBatch,
+        own: Any,
+        shares: Shares | None,
+        lost: Sequence[int],
+    ) -> tuple[Any, GlobalBatch]:
+        table = one_pass.global_batches()
+        index = len(one_pass.drawn)
+        if not table:
+            return own, even
+        if index >= len(table) or table[index][self._rank] != plain_indices(own):
             one_pass.give_up("a copy of the loader's sampler gives other batches than the sampler")
-            return own, row
-        batches: Sequence[list[Any]] = rows[index]
+            return own, even
+        batches: Sequence[list[Any]] = table[index]
         # DDP weighs batches of different sizes alike, which no other cut would repeat.
         if shares is not None and len(set(map(len, batches))) == 1:
             samples = iter([sample for batch in batches for sample in batch])
@@ -239,9 +245,9 @@ class Feed:
             batches = [list(islice(samples, size)) for size in sizes]
         if lost:
             batches = taken_over(batches, lost)
-        if list(batches) == list(rows[index]):
-            return own, row
-        return batches[self._rank], row._replace(sizes=tuple(map(len, batches)), is_divided=True)
+        if list(batches) == list(table[index]):
+            return own, even
+        return batches[self._rank], even._replace(sizes=tuple(map(len, batches)), is_divided=True)
 
     # Delivering.
 
@@ -280,10 +286,10 @@ class Feed:
     def _num_new_held(self, one_pass: Pass) -> int:
         """The batches of a new size that the script has got last, and hasn't trained on."""
         count = 0
-        for index in reversed(range(one_pass.trained, min(one_pass.delivered, len(one_pass.rows)))):
-            if self._is_new_size(one_pass.rows[index]):
+        for global_batch in reversed(one_pass.drawn[one_pass.trained : one_pass.delivered]):
+            if self._is_new_size(global_batch):
                 count += 1
-            elif one_pass.rows[index].is_full:
+            elif global_batch.is_full:
                 break
         return 0 if one_pass.evaluates else count
 
@@ -297,9 +303,9 @@ class Feed:
         self._latest = one_pass
         return not one_pass.evaluates
 
-    def _is_new_size(self, row: Row) -> bool:
-        is_known = row.sizes[self._rank] in self._trained_sizes
-        return row.is_divided and row.is_full and not is_known
+    def _is_new_size(self, global_batch: GlobalBatch) -> bool:
+        is_known = global_batch.sizes[self._rank] in self._trained_sizes
+        return global_batch.is_divided and global_batch.is_full and not is_known
 
     # Training.
 
@@ -309,8 +315,8 @@ class Feed:
             self._active[-1].evaluates = True
 
     def on_forward(self, inputs: Sequence[Any]) -> bool:
-        """A training forward pass begins. Returns whether that is the first of its row."""
-        before = self.row
+        """A training forward pass begins. Returns whether that is the first of its batch."""
+        before = self.global_batch
         self._find_pass()
         current = self.current
         if current is None:
@@ -318,7 +324,7 @@ class Feed:
         current.evaluates = False  # a script may ask its model before it trains on the batch
         if current.trained > current.current:
             current.current = min(current.current + 1, current.delivered - 1)
-        if (row := self.row) is None or row is before:
+        if (global_batch := self.global_batch) is None or global_batch is before:
             return False
         tensors = [tensor for tensor in tensors_in(inputs) if tensor.dim()]
         if tensors:
@@ -345,49 +351,49 @@ class Feed:
 
     def _match(self, current: Pass, shape: Sequence[int]) -> None:
         """Counting forward passes goes wrong if a script skips batches, or makes two steps of one.
-        That matters only where the sizes change, and there an input's shape shows the row."""
+        That matters only where the sizes change, and there an input's shape shows the batch."""
         now = current.current
 
         def fits(index: int) -> bool:
-            return shape[axis] == factor * current.rows[index].sizes[self._rank]
+            return shape[axis] == factor * current.drawn[index].sizes[self._rank]
 
         if self._layout is None:
-            own = current.rows[now].sizes[self._rank]
+            own = current.drawn[now].sizes[self._rank]
             axis = list(shape).index(own) if own in shape else 0
             self._layout = _Layout(axis, Fraction(shape[axis], own))
         axis, factor = self._layout
         if axis >= len(shape) or fits(now):
             return
-        later = range(now + 1, min(current.delivered, len(current.rows)))
+        later = range(now + 1, min(current.delivered, len(current.drawn)))
         # An input that only seems to be a multiple of the batch would hold the count back for good.
         earlier = range(now - 1, max(now - _SEARCHED, -1), -1) if factor == 1 else ()
         found = next(filter(fits, [*later, *earlier]), None)
         if found is not None:
             current.current = found
-        elif not current.rows[now].is_divided or factor != 1:
+        elif not current.drawn[now].is_divided or factor != 1:
             self._follows_size = False
-        elif self._follows_size and self._is_new_size(current.rows[now]):
-            own = current.rows[now].sizes[self._rank]
+        elif self._follows_size and self._is_new_size(current.drawn[now]):
+            own = current.drawn[now].sizes[self._rank]
             reason = f"the script gives its model {shape[axis]} of a batch's {own} samples"
             self._obstacle = Obstacle(reason)
 
     def _note_shapes(self, tensors: Sequence[torch.Tensor]) -> None:
-        row = self.row
-        assert row is not None
-        own = row.sizes[self._rank]
+        global_batch = self.global_batch
+        assert global_batch is not None
+        own = global_batch.sizes[self._rank]
         values = sum(tensor.numel() for tensor in tensors)
         if self._values_a_sample is None:
             self._values_a_sample = Fraction(values, own)
         self.shapes_vary |= not values or Fraction(values, own) != self._values_a_sample
 
     def on_backward(self) -> bool:
-        """The present row has been trained on. Returns whether that is its first backward pass."""
+        """The present batch has had a backward pass. Returns whether that is its first."""
         is_first = False
         if self.current is not None:
             is_first = self.current.trained <= self.current.current
             self.current.trained = self.current.current + 1
-        if (row := self.row) is not None:
-            self._trained_sizes.add(row.sizes[self._rank])
+        if (global_batch := self.global_batch) is not None:
+            self._trained_sizes.add(global_batch.sizes[self._rank])
             self._skipped_before = 0
         return is_first
 
@@ -399,7 +405,7 @@ class Feed:
         if current.delivered - current.trained > _MOST_AHEAD:  # as a resumed script does
             current.trained = current.delivered - _MOST_AHEAD
             current.current = current.trained - 1
-        self._ahead_in_pass = max(self._ahead_in_pass, len(current.rows) - current.trained)
+        self._ahead_in_pass = max(self._ahead_in_pass, len(current.drawn) - current.trained)
         self.ahead = max(self.ahead, self._ahead_in_pass)
 
 

@@ -74,7 +74,7 @@ class Order:
             raise OrderError(f"the loader's sampler can't be copied ({one_line(error)})") from None
 
     @functools.cached_property
-    def rows(self) -> list[tuple[list[Any], ...]]:
+    def global_batches(self) -> list[tuple[list[Any], ...]]:
         """For each of the pass's batches, every rank's indices. It takes an epoch's shuffle for
         each rank, so a run with equal batches doesn't ask for it.
 
@@ -84,25 +84,25 @@ class Order:
         generators = Generators()
         with generators.at(generators.states()):
             mark = generators.mark()
-            columns = [self._column(rank) for rank in range(self._size)]
+            by_rank = [self._batches_of(rank) for rank in range(self._size)]
             # Dropout draws from the same generators, and would draw more on a faster rank.
             if generators.mark() != mark:
                 raise OrderError("the loader's sampler draws from a global random generator")
-        if any(len(column) != self.length for column in columns):
+        if any(len(batches) != self.length for batches in by_rank):
             raise OrderError("the ranks' loaders have different numbers of batches")
-        if columns[0] == columns[1]:
+        if by_rank[0] == by_rank[1]:
             raise OrderError(NO_RANK)
-        return list(zip(*columns, strict=True))
+        return list(zip(*by_rank, strict=True))
 
     @functools.cached_property
     def digest(self) -> int:
-        """Equal on all ranks if they have worked out the same `rows`."""
+        """Equal on all ranks if they have worked out the same `global_batches`."""
         digest = 0
-        for row in self.rows:
-            digest = zlib.crc32(repr(row).encode(), digest)
+        for global_batch in self.global_batches:
+            digest = zlib.crc32(repr(global_batch).encode(), digest)
         return digest
 
-    def _column(self, rank: int) -> list[list[Any]]:
+    def _batches_of(self, rank: int) -> list[list[Any]]:
         _copying.is_on = True
         try:
             batches = _twin(self._before, self._dataset, {})

@@ -1,15 +1,15 @@
 """The state of one pass over a loader.
 
-A *row* is the batches that all ranks get at one place of a pass under DDP. It is one global batch.
+A *global batch* is the batches that all ranks get at one place of a pass under DDP.
 
     drawn ──────────────► delivered ──────────────► trained
     a worker gets its     the loader returns        a forward and a backward
     indices, and the      the batch                 pass have used it
-    row is cut
+    global batch is cut
 
 Workers draw ahead, and Accelerate, Trainers and prefetchers take batches before they train on them.
-So each stage has a count of its own. A *position* counts the rows of all training passes, and names
-the same row on every rank.
+So each stage has a count of its own. A *position* counts the global batches of all training passes,
+and names the same one on every rank.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from thinwire.loop.core._division import Obstacle
 from thinwire.loop.observer._calls import may_train
 
 
-class Row(NamedTuple):
+class GlobalBatch(NamedTuple):
     """A global batch as it was cut.
 
     Attributes:
@@ -56,14 +56,14 @@ class Pass:
         indices: the iterator over this rank's indices. Persistent workers get one for each pass.
         batches: the loader's batch sampler, by which the loader is known.
         dataset: the loader's data set.
-        offset: the position of the first row.
+        offset: the position of the first global batch.
         order: all ranks' batches; None if there is an obstacle.
-        obstacle: why the rows can't be cut; None if they can.
+        obstacle: why the global batches can't be cut; None if they can.
         batch: the size of this rank's first batch under DDP.
-        rows: those that have been drawn.
+        drawn: the global batches that have been drawn.
         delivered: the number of batches that the loader has returned.
-        current: the index of the row that the script trains on; -1 before the first.
-        trained: the number of rows up to the last that had a backward pass.
+        current: the index of the one that the script trains on; -1 before the first.
+        trained: the number of batches up to the last that had a backward pass.
         is_exhausted: whether the loader has said that there is no further batch.
         evaluates: whether the model has got one of its batches without training on it.
         guessed: whether it is taken for the training's before a step has shown that.
@@ -75,7 +75,7 @@ class Pass:
         self.order: Order | None = None
         self.obstacle = Obstacle(reason) if reason else None
         self.batch = 0
-        self.rows: list[Row] = []
+        self.drawn: list[GlobalBatch] = []
         self.delivered = 0
         self.current = -1
         self.trained = 0
@@ -95,15 +95,15 @@ class Pass:
         """The position at which the next pass begins."""
         return self.offset + (self.delivered if self.is_exhausted else self.current + 1)
 
-    def all_rows(self) -> Sequence[tuple[list[Any], ...]]:
-        """See `Order.rows`. There are none if that shows an obstacle."""
+    def global_batches(self) -> Sequence[tuple[list[Any], ...]]:
+        """See `Order.global_batches`. There are none if that shows an obstacle."""
         try:
-            return () if self.order is None else self.order.rows
+            return () if self.order is None else self.order.global_batches
         except OrderError as error:
             self.give_up(str(error))
             return ()
 
     def give_up(self, reason: str) -> None:
-        """Leave the further rows as they are under DDP."""
+        """Leave the further batches as they are under DDP."""
         self.order = None
         self.obstacle = Obstacle(reason)

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from thinwire.loop.batches._feed import Feed, has_batch_norm
-from thinwire.loop.batches._passes import Row
+from thinwire.loop.batches._passes import GlobalBatch
 from thinwire.loop.batches._room import Room, RoomMeter
 from thinwire.loop.batches._sizes import Sizes, Timing
 from thinwire.loop.core._division import Obstacle
@@ -38,18 +38,18 @@ class Report(msgspec.Struct, kw_only=True):
         batch: the script's batch size.
         least: the smallest size that its model bears.
         reach: a position that its loader hasn't drawn up to.
-        position: that of the row which it has trained last.
-        rows_a_step: the batches that its steps usually have.
+        position: that of the global batch which it has trained last.
+        batches_a_step: the batches that its steps usually have.
         unequal_steps: how many steps it has taken with unequal batches.
         is_new: whether its loader is another one than the ranks have compared.
         offset: the position at which its present pass has begun.
-        order: the digest of that pass's rows; None if that wasn't asked for.
+        order: the digest of that pass's global batches; None if that wasn't asked for.
         applied_at: the position from which it has cut by the last shares.
         data: the fingerprint of a new loader's data.
         rates: its learning rates; None if they may differ anyway.
         room: its GPU's memory.
         shapes_vary: see `Feed`.
-        losses: the position, the sizes and its loss in some of the last unequal rows.
+        losses: the position, the sizes and its loss in some of the last unequal global batches.
     """
 
     timing: Timing | None
@@ -59,7 +59,7 @@ class Report(msgspec.Struct, kw_only=True):
     least: int
     reach: int
     position: int
-    rows_a_step: int
+    batches_a_step: int
     unequal_steps: int
     is_new: bool
     offset: int
@@ -76,7 +76,7 @@ class Reporter:
     """Is told of the script's passes and steps, and writes this rank's reports.
 
     Args:
-        feed: cuts the rows.
+        feed: cuts the global batches.
 
     Attributes:
         obstacle: see `Report`. The feed's own is added to it.
@@ -97,58 +97,58 @@ class Reporter:
         self.applied_at = 0
         self.memory = RoomMeter()
         self._feed = feed
-        self._rows: list[Row | None] = []  # of the step under way
-        self._row_counts: deque[int] = deque(maxlen=_KEPT_STEPS)
+        self._step_batches: list[GlobalBatch | None] = []  # of the step under way
+        self._batch_counts: deque[int] = deque(maxlen=_KEPT_STEPS)
         self._unequal_steps = 0
         self._is_interrupted = False
         self._was_interrupted = False
-        self._losses: deque[tuple[Row, list[torch.Tensor]]] = deque(maxlen=_KEPT_LOSSES)
+        self._losses: deque[tuple[GlobalBatch, list[torch.Tensor]]] = deque(maxlen=_KEPT_LOSSES)
 
-    def on_forward(self, is_new_row: bool, is_elsewhere: bool) -> None:
+    def on_forward(self, is_new_batch: bool, is_elsewhere: bool) -> None:
         """A training forward pass begins.
 
         Args:
-            is_new_row: whether it is the first of its batch.
+            is_new_batch: whether it is the first of its batch.
             is_elsewhere: whether an evaluation or the start of an epoch has come before it.
         """
         self.is_inside_step = True
         self._is_interrupted |= is_elsewhere
         if is_elsewhere:
             self.memory.pass_over()
-        if is_new_row:
-            self._rows.append(self._feed.row)
+        if is_new_batch:
+            self._step_batches.append(self._feed.global_batch)
 
     def on_loss(self, loss: torch.Tensor) -> None:
         """A backward pass has had this loss, without the rank's weight."""
-        row = self._feed.row
-        if row is None or not row.is_divided:
+        global_batch = self._feed.global_batch
+        if global_batch is None or not global_batch.is_divided:
             return
-        if not self._losses or self._losses[-1][0] is not row:
-            self._losses.append((row, []))
+        if not self._losses or self._losses[-1][0] is not global_batch:
+            self._losses.append((global_batch, []))
         self._losses[-1][1].append(loss)
 
     def end_step(self, sizes: Sizes) -> bool:
         """An optimizer step has ended. Returns whether its time is that of the agreed sizes."""
         self.is_inside_step = False
         self._feed.on_step()
-        rows = [row for row in self._rows if row is not None]
-        self._rows = []
+        batches = [batch for batch in self._step_batches if batch is not None]
+        self._step_batches = []
         # What comes in every step, such as a pass without gradients, belongs to the step.
         is_interrupted = self._is_interrupted and not self._was_interrupted
         self._was_interrupted, self._is_interrupted = self._is_interrupted, False
-        if rows:
-            self._row_counts.appendleft(len(rows))
-        self._unequal_steps += any(row.is_divided for row in rows)
-        if is_interrupted or len(rows) not in (0, self._rows_a_step):
+        if batches:
+            self._batch_counts.appendleft(len(batches))
+        self._unequal_steps += any(batch.is_divided for batch in batches)
+        if is_interrupted or len(batches) not in (0, self._batches_a_step):
             return False
         if sizes:
-            return all(row.sizes == sizes for row in rows)
-        return all(row.is_full and not row.is_divided for row in rows)
+            return all(batch.sizes == sizes for batch in batches)
+        return all(batch.is_full and not batch.is_divided for batch in batches)
 
     @property
-    def _rows_a_step(self) -> int:
+    def _batches_a_step(self) -> int:
         """Of equally frequent numbers, the latest."""
-        return statistics.mode(self._row_counts or [1])
+        return statistics.mode(self._batch_counts or [1])
 
     def end_training(self) -> None:
         """The script's loop has ended, and so has left the batches that it still holds."""
@@ -160,12 +160,12 @@ class Reporter:
         current = feed.current
         is_new = current is None or current.batches is not self.compared
         order, data = None, {}
-        if self.compares and current is not None and current.all_rows() and current.order:
+        if self.compares and current is not None and current.global_batches() and current.order:
             order = current.order.digest
             data = data_fingerprint(current.dataset) if is_new else {}
         losses = [
-            (row.position, list(row.sizes), sum(abs(float(loss)) for loss in losses))
-            for row, losses in self._losses
+            (batch.position, list(batch.sizes), sum(abs(float(loss)) for loss in losses))
+            for batch, losses in self._losses
         ]
         self._losses.clear()
         offset = 0 if current is None else current.offset
@@ -178,7 +178,7 @@ class Reporter:
             least=BATCH_NORM_LEAST if has_batch_norm(model) else 1,
             reach=position + feed.ahead,
             position=position,
-            rows_a_step=self._rows_a_step,
+            batches_a_step=self._batches_a_step,
             unequal_steps=self._unequal_steps,
             is_new=is_new,
             offset=offset,

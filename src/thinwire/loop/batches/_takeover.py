@@ -1,8 +1,8 @@
 """The survivors take over a lost rank's samples, in larger batches.
 
-Each keeps its own samples of a row, and adds a fixed part of the lost rank's. So the ranks needn't
-agree on the row with which that begins. Each begins with the next one that its loader draws, and no
-sample comes twice.
+Each keeps its own samples of a global batch, and adds a fixed part of the lost rank's. So the ranks
+needn't agree on the batch with which that begins. Each begins with the next one that its loader
+draws, and no sample comes twice.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import torch
 
 from thinwire._backend.estimates import Total
 from thinwire.loop.batches._loss_kind import LossKind
-from thinwire.loop.batches._passes import Row
+from thinwire.loop.batches._passes import GlobalBatch
 
 _COMPARED = 32
 """Batches before and after a takeover whose losses are compared. The loss falls meanwhile."""
@@ -25,8 +25,8 @@ _KEPT_TOTALS = 16
 
 
 def taken_over(batches: Sequence[Sequence[Any]], lost: Sequence[int]) -> list[list[Any]]:
-    """Every rank's samples of a row, once the lost ranks' are divided in proportion to the others'.
-    Even sizes stay even.
+    """Every rank's samples of a global batch, once the lost ranks' are divided in proportion to the
+    others'. Even sizes stay even.
 
     Args:
         batches: every rank's samples before any loss.
@@ -60,7 +60,7 @@ class GrownLoss:
         self._by_size = LossKind()
         self._by_divisor = LossKind()
         self._before: deque[tuple[int, torch.Tensor]] = deque(maxlen=_COMPARED)
-        self._last: Row | None = None
+        self._last: GlobalBatch | None = None
         self._totals: deque[tuple[int, Total]] = deque(maxlen=_KEPT_TOTALS)
         self._divisor: Total | None = None
 
@@ -92,15 +92,15 @@ class GrownLoss:
         if totals:
             self._divisor = max(totals, key=lambda total: total.is_count)
 
-    def add(self, row: Row, rank: int, loss: torch.Tensor) -> None:
-        """A backward pass on this row has had this loss. After a takeover it waits for a GPU."""
-        if row is self._last or not row.is_full:
+    def add(self, global_batch: GlobalBatch, rank: int, loss: torch.Tensor) -> None:
+        """A backward pass on this batch has had this loss. After a takeover it waits for a GPU."""
+        if global_batch is self._last or not global_batch.is_full:
             return
-        self._last = row
-        if row.is_taken_over:
-            self._compare(row.sizes[rank], loss)
+        self._last = global_batch
+        if global_batch.is_taken_over:
+            self._compare(global_batch.sizes[rank], loss)
         elif self._divisor is None:  # or else an estimate may have changed this loss already
-            self._before.append((row.sizes[rank], loss))
+            self._before.append((global_batch.sizes[rank], loss))
 
     def _compare(self, size: int, loss: torch.Tensor) -> None:
         asks_size = self._by_size.kind is None

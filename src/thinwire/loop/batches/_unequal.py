@@ -6,6 +6,7 @@ has DDP's samples. This file connects the parts with the script's calls:
     _feed.py, _passes.py, _orders.py  cut each global batch, and follow it to its backward pass
     _report.py, _meetings.py          tell the other ranks what this one has seen
     _balancer.py                      decides, by _sizes.py, _room.py and _loss_kind.py
+    ../core/_division.py              holds what is decided, and why batches stay equal
     _guards.py, _trial.py             notice what assumes equal batches, and act on it
     _takeover.py                      gives a lost rank's samples to the others
 """
@@ -37,7 +38,7 @@ from thinwire.loop.batches._guards import (
     watch_reshaping,
 )
 from thinwire.loop.batches._orders import refuse_collective, samplers_in
-from thinwire.loop.batches._passes import Row
+from thinwire.loop.batches._passes import GlobalBatch
 from thinwire.loop.batches._trial import EQUAL_FLAG, Trial
 from thinwire.loop.core._division import Cause, Obstacle
 from thinwire.loop.core._losses import nodes_behind
@@ -140,19 +141,19 @@ class UnequalBatches:
         balancer = self._balancer_for(ddp)
         self._overwritten = deque(maxlen=_KEPT_NUMBERS)
         is_elsewhere = self._has_evaluated or self._feed.is_elsewhere
-        is_new_row = self._feed.on_forward([*forward.args, forward.kwargs])
+        is_new_batch = self._feed.on_forward([*forward.args, forward.kwargs])
         if balancer is not None and balancer.is_active:
             reporter = balancer.reporter
             if self._suspect and not is_elsewhere:
                 reporter.doubt = reporter.doubt or self._suspect
-            reporter.on_forward(is_new_row, is_elsewhere)
+            reporter.on_forward(is_new_batch, is_elsewhere)
+        batch = self._feed.global_batch
         if balancer is not None and (journal := balancer.hook.journal) is not None:
-            row = self._feed.row
-            journal.batch_factor = 1.0 if row is None else row.factor(balancer.hook.comm.rank)
+            journal.batch_factor = 1.0 if batch is None else batch.factor(balancer.hook.comm.rank)
         self._suspect = None
         self._has_evaluated = False
-        if is_new_row and (row := self._feed.row) is not None and row.is_divided:
-            self._check_divided(ddp, row)
+        if is_new_batch and batch is not None and batch.is_divided:
+            self._check_divided(ddp, batch)
 
     def _after_forward(self, forward: Forward, output: Any) -> None:
         """The call may have begun a new stage of the training."""
@@ -229,20 +230,20 @@ class UnequalBatches:
             self._is_on = False
             self.undo.close()
 
-    def _on_fixed(self, row: Row) -> None:
-        if row.is_full:
-            self.trial.use(row.sizes)
+    def _on_fixed(self, global_batch: GlobalBatch) -> None:
+        if global_batch.is_full:
+            self.trial.use(global_batch.sizes)
 
     # A lost rank.
 
     @property
-    def row(self) -> Row | None:
-        """See `Feed.row`."""
-        return self._feed.row
+    def global_batch(self) -> GlobalBatch | None:
+        """See `Feed.global_batch`."""
+        return self._feed.global_batch
 
     def samples_ahead(self, ranks: Sequence[int]) -> int:
-        """The samples of these ranks in the rows that the loader has drawn beyond that one."""
-        return sum(row.sizes[rank] for row in self._feed.rows_ahead for rank in ranks)
+        """The samples of these ranks in the global batches that are drawn beyond that one."""
+        return sum(ahead.sizes[rank] for ahead in self._feed.drawn_ahead for rank in ranks)
 
     def why_no_takeover(self) -> str:
         """What keeps the ranks from taking over another's samples; "" if nothing."""
@@ -273,17 +274,17 @@ class UnequalBatches:
         is_first = self._feed.on_backward()
         self._is_own_loss = False
         balancer = self._balancer
-        row = self._feed.row
-        if balancer is None or row is None:
+        global_batch = self._feed.global_batch
+        if balancer is None or global_batch is None:
             return plain(*args, **kwargs)
         if is_first:  # a later pass, as of a probe, may follow the sums for a log
             balancer.grown_loss.before_backward(self._feed.num_requests)
-        if row.is_divided:
+        if global_batch.is_divided:
             self._weighted_backward(balancer, plain, *args, **kwargs)
         else:
             plain(*args, **kwargs)
         if balancer.is_active:
-            balancer.reporter.memory.after_backward(row.sizes[balancer.hook.comm.rank])
+            balancer.reporter.memory.after_backward(global_batch.sizes[balancer.hook.comm.rank])
 
     def _weighted_backward(
         self, balancer: Balancer, plain: Callable[..., None], *args: Any, **kwargs: Any
@@ -299,15 +300,15 @@ class UnequalBatches:
 
     @property
     def _is_divided(self) -> bool:
-        row = self._feed.row
-        return row is not None and row.is_divided
+        global_batch = self._feed.global_batch
+        return global_batch is not None and global_batch.is_divided
 
     def _on_loss(self, loss: torch.Tensor) -> None:
         balancer = self._balancer
-        row = self._feed.row
+        global_batch = self._feed.global_batch
         overwritten = self._overwritten or ()
         self._overwritten = None
-        if balancer is None or row is None:
+        if balancer is None or global_batch is None:
             return
         is_reported = balancer.is_active and self._is_own_loss
         if not (is_reported or losses_are_allowed()):
@@ -318,7 +319,7 @@ class UnequalBatches:
         if is_reported:
             balancer.reporter.on_loss(own_loss)
         if losses_are_allowed():
-            balancer.grown_loss.add(row, balancer.hook.comm.rank, own_loss)
+            balancer.grown_loss.add(global_batch, balancer.hook.comm.rank, own_loss)
 
     def _keep_value(self, tensor: object) -> None:
         """A collective may overwrite this argument, which may turn out to be the loss."""
@@ -329,15 +330,15 @@ class UnequalBatches:
 
     # What assumes equal batches.
 
-    def _check_divided(self, ddp: DistributedDataParallel, row: Row) -> None:
+    def _check_divided(self, ddp: DistributedDataParallel, global_batch: GlobalBatch) -> None:
         current = self._feed.current
         assert current is not None
-        own = row.sizes[rank()]
-        if row.is_taken_over:
+        own = global_batch.sizes[rank()]
+        if global_batch.is_taken_over:
             self.trial.grown_to = max(self.trial.grown_to, own)
             if self._feed.obstacle:  # no meeting would act on it any more
                 self.trial.fail(self._feed.obstacle.reason)
-        if row.is_full and own > current.batch and not self._checked_shapes:
+        if global_batch.is_full and own > current.batch and not self._checked_shapes:
             self._checked_shapes = True
             self._reshaping = watch_reshaping(ddp.module, current.batch, own, self.trial.fail)
         if current.batches is not self._watched_batches:

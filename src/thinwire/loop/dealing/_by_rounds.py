@@ -13,7 +13,7 @@ from thinwire.loop.pacing import Pacer
 
 def deal(counts: Sequence[int]) -> list[int]:
     """The rank for each step of a round, evenly spread. Every rank's last one is in the round's
-    last row, so that no rank waits in the exchange while another waits in a Trainer's log.
+    last global step, so that no rank waits in the exchange while another waits in a Trainer's log.
 
     >>> deal([4, 2]), deal([2, 2])
     ([0, 0, 1, 0, 0, 1], [0, 1, 0, 1])
@@ -23,7 +23,7 @@ def deal(counts: Sequence[int]) -> list[int]:
 
 
 class ByRounds:
-    """This rank's steps, row by row, as `OnDemand` gives them. A round may span several stretches.
+    """This rank's steps, as `OnDemand` gives them. A round may span several stretches.
 
     Args:
         pacer: divides the rounds.
@@ -42,29 +42,29 @@ class ByRounds:
         self._ranks: list[int] = []
         self._upcoming: list[int] = []  # as expected for the next round
         self._load: Callable[[int], None] = lambda _: None
-        self._num_rounds = self._num_rows = self._row = 0
+        self._num_rounds = self._length = self._global_step = 0
 
-    def begin(self, num_rows: int, load: Callable[[int], None], read_ahead: int = 0) -> None:
+    def begin(self, length: int, load: Callable[[int], None], read_ahead: int = 0) -> None:
         """See `OnDemand`."""
-        self._num_rows, self._load, self._row = num_rows, load, 0
+        self._length, self._load, self._global_step = length, load, 0
 
-    def columns(self) -> Iterator[int]:
+    def owners(self) -> Iterator[int]:
         """See `OnDemand`."""
         rank, size = self._comm.rank, self._comm.size
-        if not (self._ranks and self._row):
+        if not (self._ranks and self._global_step):
             self._ranks = self._ranks or self._begin_round()
-            steps = range(self._row * size, self._num_rows * size)
+            steps = range(self._global_step * size, self._length * size)
             for step, taker in zip(steps, [*self._ranks, *self._upcoming], strict=False):
                 if taker == rank:
                     self._load(step)
-        row, self._ranks = self._ranks[:size], self._ranks[size:]
-        for taker in row:
+        takers, self._ranks = self._ranks[:size], self._ranks[size:]
+        for taker in takers:
             self.counts[taker] += 1
-        return (column for column, taker in enumerate(row) if taker == rank)
+        return (owner for owner, taker in enumerate(takers) if taker == rank)
 
-    def end_row(self) -> None:
+    def end_global_step(self) -> None:
         """See `OnDemand`. Blocks at the end of a round."""
-        self._row += 1
+        self._global_step += 1
         if not self._ranks:
             self._pacer.end_round()
 

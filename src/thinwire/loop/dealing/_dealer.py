@@ -1,8 +1,8 @@
 """Says which rank gets which batch of an epoch, and loads this rank's.
 
-An epoch is the table that DDP would train on: a column of batches for each rank. An optimizer step
-takes `passes` rows of one column. Dealing gives these cells to other ranks, so every sample still
-comes once.
+A batch is named by the *position* of its global batch in the epoch, and by its *owner*, the rank
+that gets it under DDP. An optimizer step takes `passes` successive batches of one owner. Dealing
+gives whole steps to other ranks, so every sample still comes once.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ class Dealer:
     """Loads any rank's batches, with the settings of a loader.
 
     Attributes:
-        order: the indices of each batch of the epoch, row after row.
-        num_rows: the batches that a rank would get under DDP.
+        order: the indices of each batch of the epoch, by position and then by owner.
+        num_batches: the batches that a rank would get under DDP.
         num_taken: the samples of all batches that have been taken.
     """
 
     def __init__(self, loader: Any, rank: int, size: int):
         self.order: Sequence[list[int]] = ()
-        self.num_rows = len(loader)
+        self.num_batches = len(loader)
         self.num_taken = 0
         self._rank = rank
         self._size = size
@@ -39,30 +39,30 @@ class Dealer:
         """The steps of so many batches that the loader's workers load ahead."""
         return -(-self._loader.num_workers * (self._loader.prefetch_factor or 0) // passes)
 
-    def request(self, row: int, passes: int, step: int) -> None:
-        """Have the batches loaded of one of the steps that are numbered from `row` on."""
-        ahead, column = divmod(step, self._size)
-        for number, indices in self._cell(row + ahead * passes, passes, column).items():
+    def request(self, position: int, passes: int, step: int) -> None:
+        """Have the batches loaded of one of the steps that are numbered from `position` on."""
+        ahead, owner = divmod(step, self._size)
+        for number, indices in self._step(position + ahead * passes, passes, owner).items():
             self._queue.request(number, indices)
 
-    def take(self, row: int, passes: int, column: int) -> Iterator[Any]:
+    def take(self, position: int, passes: int, owner: int) -> Iterator[Any]:
         """The batches of one step. Blocks until each is loaded."""
-        for number, indices in self._cell(row, passes, column).items():
+        for number, indices in self._step(position, passes, owner).items():
             self._queue.request(number, indices)  # a second pass may have cancelled the request
             self.num_taken += len(indices)
             yield self._queue.take(number)
 
-    def take_own(self, rows: range) -> Iterator[Any]:
+    def take_own(self, positions: range) -> Iterator[Any]:
         """The batches that this rank would get under DDP, in place of all that were requested."""
         self.cancel()
-        for row in rows:
-            self.request(row, 1, self._rank)
-        for row in rows:
-            yield from self.take(row, 1, self._rank)
+        for position in positions:
+            self.request(position, 1, self._rank)
+        for position in positions:
+            yield from self.take(position, 1, self._rank)
 
     def cancel(self) -> None:
         """Forget all requests."""
-        self._first_number += self.num_rows * self._size
+        self._first_number += self.num_batches * self._size
         self._queue.cancel()
 
     def end_epoch(self) -> None:
@@ -75,11 +75,11 @@ class Dealer:
         """End the loader's workers."""
         self._queue.stop_workers()
 
-    def _cell(self, first: int, passes: int, column: int) -> dict[int, list[int]]:
-        rows = range(first, min(first + passes, self.num_rows))
-        number = self._first_number + first * self._size + column * len(rows)
-        # Accelerate fills an epoch's last row up from its beginning, too.
-        places = ((row * self._size + column) % len(self.order) for row in rows)
+    def _step(self, first: int, passes: int, owner: int) -> dict[int, list[int]]:
+        positions = range(first, min(first + passes, self.num_batches))
+        number = self._first_number + first * self._size + owner * len(positions)
+        # Accelerate fills an epoch's last global batch up from its beginning, too.
+        places = ((position * self._size + owner) % len(self.order) for position in positions)
         return dict(enumerate((self.order[place] for place in places), number))
 
 

@@ -16,6 +16,7 @@ import contextlib
 import copy
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from functools import partial
+from itertools import chain
 from typing import Any, NamedTuple
 
 from torch.utils.data import BatchSampler
@@ -36,7 +37,7 @@ _OWN_RATES = "sets the learning rate inside an epoch, and not only by a schedule
 _OTHER_RATES = "the ranks' learning rates differ, since the script sets them by its own count"
 
 
-class Report(NamedTuple):
+class PassReport(NamedTuple):
     """What a rank tells the others at a meeting."""
 
     steps: int
@@ -98,7 +99,7 @@ class Epochs:
             return
         if not self._is_watched:
             obstacle = yield from self._watch(own)
-        row = yield from self._first_row(obstacle)
+        position = yield from self._first_position(obstacle)
         if training.refused:
             return
         own.close()
@@ -110,10 +111,11 @@ class Epochs:
         size, taken = self._comm.size, self.dealer.num_taken
         first_batches = self.dealer.order[self._comm.rank : self._given * size : size]
         # Holding the schedulers back would upset rates that the script sets itself.
-        count = 0 if training.has_own_rates else (self.dealer.num_rows - row) // self._passes
+        num_left = self.dealer.num_batches - position
+        count = 0 if training.has_own_rates else num_left // self._passes
         try:
-            yield from self._own(range(self._given, row))
-            yield from self._deal(max(row, self._given) if not count else row, count)
+            yield from self._own(range(self._given, position))
+            yield from self._deal(max(position, self._given) if not count else position, count)
             self.length = self._given
             self.num_samples = sum(map(len, first_batches)) + self.dealer.num_taken - taken
         except GeneratorExit:
@@ -169,7 +171,7 @@ class Epochs:
         if not self.has_dealt:
             expect_lookup(self.loader.batch_sampler.sampler)
             self.dealer.order = order_of(self.loader)
-            self.length = self.dealer.num_rows = len(self.loader)
+            self.length = self.dealer.num_batches = len(self.loader)
             data = data_fingerprint(self.loader.dataset)
         data["order"] = order_digest(self.dealer.order)
         return data
@@ -181,9 +183,9 @@ class Epochs:
             return Obstacle(f"the loop at {self._place} {_OWN_RATES}", Cause.RATES)
         return _obstacle(self._telling)
 
-    def _own(self, rows: range) -> Iterator[Any]:
-        self._given += len(rows)
-        return self.dealer.take_own(rows)
+    def _own(self, positions: range) -> Iterator[Any]:
+        self._given += len(positions)
+        return self.dealer.take_own(positions)
 
     def _step(self, batches: Iterable[Any]) -> Iterator[Any]:
         """Yield the batches of a step that doesn't move the schedule."""
@@ -192,19 +194,19 @@ class Epochs:
                 self._given += 1
                 yield batch
 
-    def _dealt_step(self, row: int, step: int, num_later: int) -> Iterator[Any]:
-        """Yield one of the steps that are numbered from a row on, at the rate of its own row.
+    def _dealt_step(self, position: int, step: int, num_later: int) -> Iterator[Any]:
+        """Yield one of the steps that are numbered from a position on, at its rate under DDP.
         At least `num_later` further ones are this rank's, and with 0 there is none."""
-        ahead, column = divmod(step, self._comm.size)
-        num_rows, passes = self.dealer.num_rows, self._passes
-        least = self._given + (1 + num_later) * passes + (num_rows - row) % passes
-        self.length = max(least, num_rows) if num_later else least
+        ahead, owner = divmod(step, self._comm.size)
+        num_batches, passes = self.dealer.num_batches, self._passes
+        least = self._given + (1 + num_later) * passes + (num_batches - position) % passes
+        self.length = max(least, num_batches) if num_later else least
         self._schedule.advance_to(ahead)
-        yield from self._step(self.dealer.take(row + ahead * passes, passes, column))
+        yield from self._step(self.dealer.take(position + ahead * passes, passes, owner))
 
     def _repeat(self, number: int) -> Iterator[Any]:
-        row = number % (self.dealer.num_rows // self._passes) * self._passes
-        yield from self._extra_step(self.dealer.take_own(range(row, row + self._passes)))
+        position = number % (self.dealer.num_batches // self._passes) * self._passes
+        yield from self._extra_step(self.dealer.take_own(range(position, position + self._passes)))
 
     def _extra_step(self, batches: Iterable[Any]) -> Iterator[Any]:
         """Yield the batches of a step that doesn't count as a global one."""
@@ -218,10 +220,10 @@ class Epochs:
         # Scripts may leave out the scheduler's step where their GradScaler has skipped.
         rates = None if self._training.skipped else self._schedule.rates()
         reason, cause, _ = self._late_obstacle() or obstacle or Obstacle("")
-        report = Report(self._loop.steps, self._given, rates, reason, cause.value, data)
+        report = PassReport(self._loop.steps, self._given, rates, reason, cause.value, data)
         self._training.peers.arrive(list(report))
 
-    def _reports(self) -> Generator[Any, None, list[Report]]:
+    def _reports(self) -> Generator[Any, None, list[PassReport]]:
         """Wait for all ranks' next reports. There are none if a rank has left. Blocks.
 
         A faster rank may wait in a collective that the script calls every so many steps. This rank
@@ -233,9 +235,9 @@ class Epochs:
             repeated += 1
         if not values:
             self._give_up()
-        return [Report(*value) for value in values]
+        return [PassReport(*value) for value in values]
 
-    def _meet(self) -> Generator[Any, None, list[Report]]:
+    def _meet(self) -> Generator[Any, None, list[PassReport]]:
         """The same, and act on any obstacle that they show."""
         training, reports = self._training, (yield from self._reports())
         obstacles = list(_obstacles(reports))
@@ -244,17 +246,17 @@ class Epochs:
             (training.stop_dealing if training.has_dealt else training.refuse)(obstacles[0])
         return reports
 
-    def _first_row(self, obstacle: Obstacle | None) -> Generator[Any, None, int]:
-        """The row from which all ranks deal, unless they refuse the training now. May block."""
+    def _first_position(self, obstacle: Obstacle | None) -> Generator[Any, None, int]:
+        """The position from which all ranks deal, unless they refuse the training. May block."""
         training = self._training
         if self.has_dealt:
-            row = self._given % self._passes or self._passes
-            first = max(row, self._given - self._passes)
+            position = self._given % self._passes or self._passes
+            first = max(position, self._given - self._passes)
             self._to_compare = self._read_data() | {"batches of the first step": str(first)}
-            return row
-        row, reports = self._given, (yield from self._meet())
+            return position
+        position, reports = self._given, (yield from self._meet())
         if training.refused:
-            return row
+            return position
         obstacle = self._late_obstacle() or obstacle
         self._arrive(obstacle, {})
         self._has_unread = not obstacle
@@ -264,15 +266,15 @@ class Epochs:
             (training.refuse if may_refuse else training.stop_dealing)(obstacle)
         if not training.refused:
             self._set_steps(max(report.steps for report in reports) + WATCHED)
-        return row
+        return position
 
-    def _deal(self, row: int, count: int) -> Iterator[Any]:
-        """Yield this rank's part of `count` global steps from a row on, and of the rows after."""
+    def _deal(self, position: int, count: int) -> Iterator[Any]:
+        """Yield this rank's part of `count` global steps from a position on, and of the rest."""
         training, dealer = self._training, self.dealer
         training.set_in_step(False)
         if count:
-            yield from self._take_steps(row, count)
-        yield from self._own(range(row + count * self._passes, dealer.num_rows))
+            yield from self._take_steps(position, count)
+        yield from self._own(range(position + count * self._passes, dealer.num_batches))
         if self._has_unread:
             self._has_unread = False
             yield from self._meet()
@@ -281,30 +283,31 @@ class Epochs:
             self._set_steps(max(report.steps for report in reports))
             training.set_in_step(True)
         else:  # the script counts, so this rank must get as far as the one that left
-            yield from self._step(dealer.take_own(range(self._given, dealer.num_rows)))
+            yield from self._step(dealer.take_own(range(self._given, dealer.num_batches)))
 
-    def _take_steps(self, row: int, count: int) -> Iterator[Any]:
+    def _take_steps(self, position: int, count: int) -> Iterator[Any]:
         steps, dealer, first = self._training.on_demand, self.dealer, self._loop.steps
-        has_first = self._given > row  # the script has skipped the step before it
-        if row == self._passes and not has_first:
-            for column in steps.take_over():
+        has_first = self._given > position  # the script has skipped the step before it
+        if position == self._passes and not has_first:
+            for owner in steps.take_over():
                 dealer.cancel()
-                yield from self._extra_step(dealer.take(0, row, column))
+                yield from self._extra_step(dealer.take(0, position, owner))
         dealer.cancel()
-        load = partial(dealer.request, row, self._passes)
+        load = partial(dealer.request, position, self._passes)
         steps.begin(count, load, dealer.read_ahead(self._passes))
         for ahead in range(count):
-            for column in steps.columns():
+            for owner in steps.owners():
                 if has_first and not ahead:
                     continue
                 # Only a rank's last step reaches the end, whose weights another rank may ask for.
                 done = first + (min(ahead + 1, count - 1) if steps.num_held else count)
                 for loop in self._training.loops:
                     loop.global_step.count_to(done)
-                yield from self._dealt_step(row, ahead * self._comm.size + column, steps.num_held)
+                step = ahead * self._comm.size + owner
+                yield from self._dealt_step(position, step, steps.num_held)
                 self._set_steps(done)  # also if the script has skipped the step
                 steps.even |= bool(self._late_obstacle())
-            steps.end_row()
+            steps.end_global_step()
         steps.leave()
         self._set_steps(first + count)
         self._schedule.end(count)
@@ -328,7 +331,7 @@ def _obstacle(reason: str) -> Obstacle | None:
     return Obstacle(reason) if reason else None
 
 
-def _obstacles(reports: Sequence[Report]) -> Iterator[Obstacle]:
+def _obstacles(reports: Sequence[PassReport]) -> Iterator[Obstacle]:
     yield from (Obstacle(report.reason, Cause(report.cause)) for report in reports if report.reason)
     for report in reports:
         if difference := data_difference(reports[0].data, report.data):
@@ -340,9 +343,10 @@ def _obstacles(reports: Sequence[Report]) -> Iterator[Obstacle]:
 
 def order_of(loader: Any) -> list[list[int]]:
     """The batches of all ranks in the sampler's present epoch; see `Dealer.order`."""
-    batches, columns = loader.batch_sampler, []
+    batches = loader.batch_sampler
+    by_rank = []
     for rank in range(batches.sampler.num_replicas):
         sampler = batches.sampler if rank == batches.sampler.rank else copy.copy(batches.sampler)
         sampler.rank = rank
-        columns.append(list(BatchSampler(sampler, batches.batch_size, batches.drop_last)))
-    return [batch for row in zip(*columns, strict=True) for batch in row]
+        by_rank.append(list(BatchSampler(sampler, batches.batch_size, batches.drop_last)))
+    return list(chain.from_iterable(zip(*by_rank, strict=True)))

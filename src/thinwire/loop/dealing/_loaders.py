@@ -153,8 +153,8 @@ def _by_dealer(last: Epochs) -> Generator[Any, None, None]:
     """A rank's own batches, by workers that can go on with dealt ones."""
     dealer = last.dealer
     dealer.end_epoch()
-    dealer.order, dealer.num_rows = order_of(last.loader), last.length
-    yield from dealer.take_own(range(dealer.num_rows))
+    dealer.order, dealer.num_batches = order_of(last.loader), last.length
+    yield from dealer.take_own(range(dealer.num_batches))
     dealer.end_epoch()
 
 

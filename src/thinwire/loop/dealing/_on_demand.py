@@ -1,13 +1,14 @@
 """Ranks of an asynchronous method take the next free step whenever they have begun one.
 
-A *stretch* is the rows of an epoch up to where the ranks next meet. Its steps are numbered row
-after row. Each rank begins with its own step of the first row, and rank 0 hands out the others.
+A *global step* has one step of each rank, which is that step's *owner* under DDP. A *stretch* is an
+epoch's global steps up to where the ranks next meet. Its steps are numbered by global step and then
+by owner. Each rank begins with its own first step, and rank 0 hands out the others.
 
 A task answers the requests, so rank 0's own step delays none. A rank sends none while its model
 travels, since it then waits for the server. Other ranks' models may still fill rank 0's link, so a
 rank asks as many steps ahead as the slowest of its last answers has taken.
 
-The steps of a lost rank go to the others, and rank 0 takes its step of each first row. Those that
+The steps of a lost rank go to the others, and rank 0 takes its first of each stretch. Those that
 it held, or hadn't sent yet, are left out.
 """
 
@@ -43,7 +44,7 @@ class Request(NamedTuple):
 
     Attributes:
         stretch: counts the stretches, from 1.
-        num_rows: of that stretch.
+        length: the global steps of that stretch.
         done: the steps that the rank has completed in it.
         step_time: the seconds of one; 0 if unknown.
         even: whether the script has turned out to need equally many steps on all ranks.
@@ -51,7 +52,7 @@ class Request(NamedTuple):
     """
 
     stretch: int
-    num_rows: int
+    length: int
     done: int
     step_time: float
     even: bool
@@ -108,20 +109,20 @@ class Desk:
         self._refused_in[rank] = until
         for number in [number for number in self._stretches if number <= min(self._refused_in)]:
             stretch = self._stretches.pop(number)
-            num_rows = max(request.num_rows for request in stretch.last.values())
-            self.num_left_out += num_rows * len(stretch.given) - sum(stretch.given)
+            length = max(request.length for request in stretch.last.values())
+            self.num_left_out += length * len(stretch.given) - sum(stretch.given)
 
     def _should_take(self, rank: int, stretch: _Stretch) -> bool:
         """Not if the others would end all that is left before this rank has ended that step."""
         own, given = stretch.last[rank], stretch.given
-        left = own.num_rows * len(given) - sum(given)
+        left = own.length * len(given) - sum(given)
         others = [r for r, last in enumerate(self._refused_in) if r != rank and last < own.stretch]
         is_even = any(request.even for request in stretch.last.values())
         # The last rank takes all that is left, but not a lost rank's share of equal steps.
         if left <= 0 or not (others or (is_even and _NEVER in self._refused_in)):
             return left > 0
         if is_even:
-            return given[rank] < own.num_rows
+            return given[rank] < own.length
         timed = {r: x for r, x in stretch.last.items() if r in others and x.step_time}
         if not timed:
             return True
@@ -144,7 +145,7 @@ class Desk:
 
 
 class OnDemand:
-    """This rank's steps, row by row. All ranks make one, and begin the same stretches.
+    """This rank's part of each global step. All ranks make one, and begin the same stretches.
 
     Attributes:
         even: see `Request`.
@@ -159,7 +160,7 @@ class OnDemand:
         self._line: Comm | None = None
         self.is_open = False
         self._load: Callable[[int], None] = lambda _: None
-        self._stretch = self._num_rows = self._row = self._done = self._read_ahead = 0
+        self._stretch = self._length = self._global_step = self._done = self._read_ahead = 0
         self._first_step = 0
         self._is_refused = False
         self._held: deque[int] = deque()
@@ -190,19 +191,19 @@ class OnDemand:
         """This rank's steps after the present one, as far as it knows them. 0 only in its last."""
         return len(self._held) - 1
 
-    def begin(self, num_rows: int, load: Callable[[int], None], read_ahead: int) -> None:
+    def begin(self, length: int, load: Callable[[int], None], read_ahead: int) -> None:
         """Begin a stretch.
 
         Args:
-            num_rows: its length.
+            length: its global steps.
             load: called with the number of each step, as soon as that is this rank's.
             read_ahead: the steps that the loader's workers want to know ahead.
         """
         assert self.is_open
         self._stretch += 1
-        self._num_rows, self._load, self._read_ahead = num_rows, load, read_ahead
-        self._row = self._done = 0
-        self._is_refused = num_rows == 1
+        self._length, self._load, self._read_ahead = length, load, read_ahead
+        self._global_step = self._done = 0
+        self._is_refused = length == 1
         self._first_step = self._loops[0].steps
         self._held = deque([self._comm.rank, *self.take_over()])
         for step in self._held:
@@ -214,16 +215,17 @@ class OnDemand:
             loop.global_step.begin_stretch(0, loop.length.told)
 
     def take_over(self) -> list[int]:
-        """The lost ranks whose step of a row this rank takes, where each begins with its own."""
+        """The lost ranks whose first step of a stretch this rank takes."""
         lost = [] if self._comm.rank else sorted(lost_ranks(self._comm))
         if self.even:
             self._desk.num_left_out += len(lost)
         return [] if self.even else lost
 
-    def columns(self) -> Iterator[int]:
-        """This rank's steps in the present row. Take each before the next. May block."""
+    def owners(self) -> Iterator[int]:
+        """The owners of this rank's steps in the present global step. Take each step before the
+        next. May block."""
         size = self._comm.size
-        while self._held and self._held[0] // size == self._row:
+        while self._held and self._held[0] // size == self._global_step:
             self._fill()
             began = self._comm.now()
             yield self._held[0] % size
@@ -231,9 +233,9 @@ class OnDemand:
             self._held.popleft()
             self._done += 1
 
-    def end_row(self) -> None:
-        """Go on to the next row."""
-        self._row += 1
+    def end_global_step(self) -> None:
+        """Go on to the next global step."""
+        self._global_step += 1
 
     def leave(self) -> None:
         """Let each further step count once."""
@@ -252,11 +254,11 @@ class OnDemand:
         shortest = min(list(self._step_times)[-3:], default=0.0)
         in_flight = math.ceil(max(self._trips, default=0.0) / shortest) if shortest else 0
         # Growing slowly keeps the ranks' steps mixed, and shrinking lets the ranks end together.
-        most = max(1, min(self._done + 1, (self._num_rows - self._row) // 4))
+        most = max(1, min(self._done + 1, (self._length - self._global_step) // 4))
         known = min(max(1, self._read_ahead), most)
         request = Request(
             self._stretch,
-            self._num_rows,
+            self._length,
             self._done,
             self._step_time(),
             self.even,

@@ -95,7 +95,7 @@ class GoingOn:
         self._left_out = LeftOut()
         self._lost_hosts: list[_LostHost] = []
         self._journal: Journal | None = None
-        self._last_row: object = None
+        self._last_batch: object = None
         self._steps = 0
         self._is_suited = self._is_watching = False
         self._has_estimated = self._has_told_of_estimates = False
@@ -121,14 +121,14 @@ class GoingOn:
             return
         self._journal = self._journal if loop.journal is None else loop.journal
         self._steps = loop.steps
-        row = None if self.unequal is None else self.unequal.row
-        if row is None and loop.division.has_gone_by_speed:
+        global_batch = None if self.unequal is None else self.unequal.global_batch
+        if global_batch is None and loop.division.has_gone_by_speed:
             self._left_out.on_dealt_batch(loop, num_samples([*args, kwargs]))
-        elif row is None:
+        elif global_batch is None:
             self._left_out.on_batch(loop, [num_samples([*args, kwargs])] * size())
-        elif row is not self._last_row:
-            self._left_out.on_batch(loop, row.sizes)
-        self._last_row = row
+        elif global_batch is not self._last_batch:
+            self._left_out.on_batch(loop, global_batch.sizes)
+        self._last_batch = global_batch
         if not self._is_watching:
             self._is_watching = True
             self._mailbox.watch(self._look)
