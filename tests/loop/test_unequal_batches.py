@@ -588,6 +588,19 @@ def test_the_division_has_the_sizes_or_else_the_obstacle_that_no_line_names(slow
     assert sizes or division.batch_obstacle.cause is Cause.NO_GAIN
 
 
+@pytest.mark.parametrize(("name", "reason"), [("statistics", ""), ("own order", "one order")])
+def test_only_a_proven_obstacle_rules_out_taking_over_a_lost_ranks_samples(name, reason):
+    answers = []
+
+    def ask(*_):
+        answers.append(run.batches.why_no_takeover())
+
+    with unequal() as run:
+        train(run, epochs=1, after_step=ask, **OBSTACLES[name][0]())
+    assert "stay equal" in run.told
+    assert reason in answers[-1] if reason else answers[-1] == ""
+
+
 def test_single_numbers_and_what_follows_an_epoch_are_no_obstacle():
     def log(step, _, x):
         dist.all_reduce(x.mean())
