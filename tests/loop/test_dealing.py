@@ -26,7 +26,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 import thinwire as tw
 from thinwire.loop.base import _links
 from thinwire.loop.core._timing import StepTimer
-from thinwire.loop.dealing._on_demand import Desk, Request
+from thinwire.loop.dealing._on_demand import Desk, Request, desks
 from thinwire.loop.dealing._source import LoopCheck
 from thinwire.loop.interface import DealtLoaders
 
@@ -370,6 +370,16 @@ def test_auto_keeps_equal_steps_where_the_script_or_the_user_needs_them(loop, re
 
 
 @on_hosts
+@pytest.mark.parametrize("loop", ["with_a_collective", "plainly"])
+def test_rank_0_hands_out_steps_only_once_the_method_goes_by_speed(loop):
+    with script(AUTO, rows=40) as s:
+        s.follow()
+        assert not desks
+        globals()[loop](s)
+        assert gathered(bool(desks)) == [loop == "plainly", False]
+
+
+@on_hosts
 @pytest.mark.parametrize("method", ["adsp", AUTO])
 def test_steps_that_one_rank_skips_hold_nobody_up(method):
     scaler = torch.GradScaler("cpu")
@@ -493,6 +503,23 @@ def with_a_count(s):
         s.train(batch)
         if step == 30:
             gc.collect(0)
+
+
+@on_hosts
+@pytest.mark.parametrize("sets_epoch", [True, False])
+@pytest.mark.parametrize(("method", "has_new_loaders"), [(BY_SPEED, True), (AUTO, False)])
+def test_only_a_missing_set_epoch_is_warned_of(method, has_new_loaders, sets_epoch):
+    """Under `auto` the batches begin to go by speed inside an epoch."""
+    with script(method, rows=30) as s:
+        sampler = s.loader.sampler
+        for epoch in range(2):
+            if sets_epoch:
+                sampler.set_epoch(epoch)
+            loader = DataLoader(s.loader.dataset, sampler=sampler) if has_new_loaders else s.loader
+            for batch in loader:
+                s.train(batch)
+    assert "assigns the loader's batches by speed" in s.told
+    assert s.told.count("set_epoch() was not called") == (0 if sets_epoch else 1)
 
 
 @on_hosts
