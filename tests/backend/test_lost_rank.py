@@ -14,7 +14,7 @@ from thinwire.collectives._surviving import SurvivingSum
 from thinwire.errors import PeerDiedError
 from thinwire.runtime.control import share
 from thinwire.testing.processes import Ended, run_processes
-from thinwire.wire._lost import Decider, allow_losses
+from thinwire.wire._lost import Decider, allow_lost_hosts
 from thinwire.wire._transport import Transport
 from thinwire.wire.sockets import connect
 
@@ -72,7 +72,7 @@ def settled_by_a_barrier(rank):
 
 
 def collectives(rank, size):
-    allow_losses(Decider(lambda: True, lambda *_: None))
+    allow_lost_hosts(Decider(lambda: True, lambda *_: None))
     dist.init_process_group("gloo")
     pair, with_lost = dist.new_group([0, 1]), dist.new_group([0, 2])
     noted, seen = [], {}
@@ -127,7 +127,7 @@ def test_survivors_get_equal_estimates_and_nothing_in_place_of_a_lost_ranks_data
 
 
 def exchanges(rank, size):
-    allow_losses(Decider(lambda: True, lambda *_: None))
+    allow_lost_hosts(Decider(lambda: True, lambda *_: None))
     with connect(may_lose=True) as comm:
         share(comm, None, "start")
         if rank == 2:  # a value, and all but the ring's last part, so that rank 1 has the sum
@@ -144,26 +144,31 @@ def test_a_sum_that_breaks_off_is_repeated_and_a_host_is_lost_with_all_its_ranks
     assert victim == Ended(-signal.SIGKILL)
 
 
-def needed_by_a_joiner(rank, size):
-    allow_losses(Decider(lambda: True, lambda *_: None))
+def needed_by_a_joiner(rank, size, is_copied):
+    allow_lost_hosts(Decider(lambda: True, lambda *_: None))
     with connect(may_lose=True) as comm:
         share(comm, None, "start")
         if rank == 2:
             os.kill(os.getpid(), signal.SIGKILL)
         share(comm, None, "lost")
         if rank == 1:
+            future = torch.futures.Future()
+            future.set_result(None)
+            if is_copied:  # into a RuntimeError
+                future.then(lambda _: estimates.refuse("recv", 2)).wait()
             estimates.refuse("recv", 2)
         share(comm, None, "end")
 
 
-def test_a_survivor_that_needs_the_lost_ranks_values_is_no_further_loss():
-    first, _, _ = on_hosts(needed_by_a_joiner, "abc")
+@pytest.mark.parametrize("is_copied", [False, True])
+def test_a_survivor_that_needs_the_lost_ranks_values_is_not_lost_too(is_copied):
+    first, _, _ = on_hosts(needed_by_a_joiner, "abc", is_copied)
     assert isinstance(first, PeerDiedError)
     assert "the script's recv needs the lost rank's values" in str(first)
 
 
 def never_summed(rank, size, goes_on):
-    allow_losses(Decider(lambda: goes_on, lambda *_: None))
+    allow_lost_hosts(Decider(lambda: goes_on, lambda *_: None))
     with connect(may_lose=True) as comm:
         share(comm, None, "start")
         if rank == 2:
@@ -172,7 +177,7 @@ def never_summed(rank, size, goes_on):
 
 
 @pytest.mark.parametrize(("hosts", "goes_on"), [("abcd", False), ("abac", True)])
-def test_a_loss_ends_the_run_if_rank_0_says_so_or_it_is_on_the_first_host(hosts, goes_on):
+def test_a_death_ends_the_run_if_rank_0_says_so_or_it_is_on_the_first_host(hosts, goes_on):
     first, second, _, last = on_hosts(never_summed, hosts, goes_on)
     for error in first, second, last:
         assert (type(error), error.rank) == (PeerDiedError, 2)

@@ -3,16 +3,21 @@
 import logging
 import math
 import os
+import re
 import signal
 import threading
 import time
+from pathlib import Path
 
 import pytest
 import torch
 
+from thinwire._base import log
 from thinwire.errors import DeadlineError, PeerDiedError, PeerFinishedError
 from thinwire.testing.processes import Ended, run_processes
 from thinwire.wire import ANY, Crash, FaultPlan, Packet
+from thinwire.wire._deadlock import ScriptDeadlockError
+from thinwire.wire._lost import Decider, allow_lost_hosts
 from thinwire.wire.sockets import connect
 
 pytestmark = pytest.mark.distributed
@@ -203,6 +208,26 @@ def test_a_deadline_that_passes_names_who_is_missing_and_harms_nobody():
     assert others == [([2.0], [1.0]), ([1.0], [1.0])]
 
 
+def deadlocked(rank, size, may_lose):
+    """Only rank 1's heartbeat has found the deadlock. With `may_lose`, rank 0 passes that on."""
+    allow_lost_hosts(Decider(lambda: False, lambda *_: None))
+    with connect(may_lose=may_lose) as comm:
+        if rank == 1:
+            with comm._loop.lock:
+                comm._transport.fail(ScriptDeadlockError("in any words"))
+            comm.wait(0)
+        with pytest.raises(PeerDiedError, match="in any words"):
+            comm.wait(1)
+        return comm._transport.is_deadlocked
+
+
+@pytest.mark.parametrize("may_lose", [False, True])
+def test_all_ranks_learn_that_one_has_ended_of_a_deadlock(may_lose):
+    hosts = [{"THINWIRE_HOST_ID": host, "THINWIRE_HOSTS": "1"} for host in "abc"]
+    first, _, last = run_processes(deadlocked, 3, may_lose, env_of=hosts)
+    assert (first, last) == (True, True)
+
+
 def stalled(rank, size):
     with connect(warn_after=0.2) as comm:
         lines = lines_logged()
@@ -219,6 +244,18 @@ def stalled(rank, size):
 def test_a_stall_is_announced_before_its_deadline():
     line = run_processes(stalled, 2)[0][0]
     assert "rank 0 has waited 0 s for rank 1 (tag 'slow', step 9). Missing: rank 1 (pid " in line
+
+
+def stalled_with_log(rank, size):
+    log.start("run", "0.0", print)
+    logging.disable()
+    stalled(rank, size)
+    return Path(log.path()).read_text("utf-8")
+
+
+def test_a_stall_is_in_the_hosts_log_although_the_script_has_turned_logging_off():
+    text = run_processes(stalled_with_log, 2)[0]
+    assert re.search(r"WARNING \[run\] rank 0 has waited \d+ s for rank 1 \(tag 'slow'", text)
 
 
 def listening(rank, size):

@@ -3,14 +3,23 @@
 This is no part of thinwire's public API. `tests/test_layers.py` keeps the other packages to it.
 """
 
+from thinwire.loop.base._control import Control
+from thinwire.loop.base._generators import Generators
+from thinwire.loop.base._optimizer import OptimizerPatch, optimized
+from thinwire.loop.base._wrappers import (
+    alive,
+    ddp_in,
+    keep_frozen,
+    optimizers_of,
+    refresh_scaled_steps,
+    release_frozen,
+    unwrapped,
+)
 from thinwire.loop.batches._guards import single_numbers
 from thinwire.loop.batches._unequal import UnequalBatches
-from thinwire.loop.core._control import Control
-from thinwire.loop.core._generators import Generators
+from thinwire.loop.core._division import Obstacle
 from thinwire.loop.core._loop import Loop
-from thinwire.loop.core._losses import nodes_behind, watch_losses
-from thinwire.loop.core._model_hooks import add_forward_pre_hook
-from thinwire.loop.core._optimizer import OptimizerPatch, optimized
+from thinwire.loop.core._losses import nodes_behind
 from thinwire.loop.core._refuse import Unsuited
 from thinwire.loop.core._running import at_exit, running
 from thinwire.loop.core._schedulers import route_steps, schedule_length, steps_of
@@ -26,12 +35,12 @@ from thinwire.loop.data._schedule import Schedule, schedule_watchers, tell_sched
 from thinwire.loop.ddp import HookSettings, open_hook
 from thinwire.loop.dealing._by_rounds import ByRounds
 from thinwire.loop.dealing._dealer import Dealer, order_digest
+from thinwire.loop.dealing._left_out import LeftOut
 from thinwire.loop.dealing._loaders import DealtLoaders
 from thinwire.loop.dealing._on_demand import OnDemand
 from thinwire.loop.dealing._peers import Peers
 from thinwire.loop.dealing._training import tell_of_equal_steps
 from thinwire.loop.hooks._base import AbstractHook, Part, close_hooks, hook_of, open_hooks
-from thinwire.loop.hooks._beside import before_wrapper
 from thinwire.loop.hooks._checkpoint_files import (
     complete_file,
     complete_folder,
@@ -44,15 +53,9 @@ from thinwire.loop.hooks._fallback import NO_OPTIMIZER, accept_fallback, check_w
 from thinwire.loop.hooks._group import end_with_one_model, equalize_by_group, group_rank, share
 from thinwire.loop.hooks._muted import LoopHook
 from thinwire.loop.hooks._waits import REMEDIES, between_rounds
-from thinwire.loop.hooks._wrappers import (
-    alive,
-    ddp_in,
-    keep_frozen,
-    optimizers_of,
-    refresh_scaled_steps,
-    release_frozen,
-    unwrapped,
-)
+from thinwire.loop.observer._calls import Collective, Forward, may_train
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._observer import observer
 from thinwire.loop.pacing import Pacer, schedulers_of
 from thinwire.loop.public import begin_loops, choose_method, end_loops
 from thinwire.loop.record._cost import ForwardCost, charging_backward
@@ -64,12 +67,16 @@ from thinwire.loop.record._journal import (
     method_name,
     num_samples,
 )
-from thinwire.loop.record._left_out import LeftOut
 from thinwire.loop.record._start import start_journal
 from thinwire.loop.sharding import ShardedLoader
-from thinwire.loop.shared._writes import items_in, watch_writes
+from thinwire.loop.shared._writes import items_in
 
 __all__ = [
+    "Collective",
+    "Forward",
+    "Listener",
+    "may_train",
+    "observer",
     "KEY",
     "NO_OPTIMIZER",
     "OWN_DATA",
@@ -86,6 +93,7 @@ __all__ = [
     "LeftOut",
     "Loop",
     "LoopHook",
+    "Obstacle",
     "OnDemand",
     "OptimizerPatch",
     "Pacer",
@@ -100,12 +108,10 @@ __all__ = [
     "Unsuited",
     "VirtualSink",
     "accept_fallback",
-    "add_forward_pre_hook",
     "alive",
     "asked",
     "at_exit",
     "batch_indices",
-    "before_wrapper",
     "begin_loops",
     "between_rounds",
     "charging_backward",
@@ -155,7 +161,5 @@ __all__ = [
     "unwrapped",
     "warn_of_unequal",
     "watch_loads",
-    "watch_losses",
-    "watch_writes",
     "write_part",
 ]

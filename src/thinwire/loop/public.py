@@ -19,8 +19,8 @@ from thinwire.errors import InputError
 from thinwire.loop.auto._bare import BareName, facts_of, is_bare
 from thinwire.loop.auto._chooser import Chooser
 from thinwire.loop.auto._merges import MergeCheck
+from thinwire.loop.base._control import connect_ranks
 from thinwire.loop.core._catching_up import allow_skipping
-from thinwire.loop.core._control import connect_ranks
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._refuse import (
     UnexchangedCheck,
@@ -216,6 +216,8 @@ def begin_loops(
     except BaseException as error:
         end_loops(loops, error)
         raise
+    for loop in loops:
+        loop.division = loops[0].division
     if loops[0].comm.size > 1:
         loops[0].after_step.append(UnexchangedCheck(model, _exchanged, lambda: loops[0].inside_ddp))
     method = loops[0].method

@@ -23,6 +23,8 @@ import msgspec
 
 from thinwire._base.fibers import stack_reader
 from thinwire._base.observing import tell
+from thinwire.errors import DeadlockError
+from thinwire.wire._waiting import is_in_wire
 
 STANDSTILL = 20.0
 """Seconds for which all ranks must have stood still, each of them hearing all others."""
@@ -30,13 +32,15 @@ STANDSTILL = 20.0
 _GRACE = 10.0
 """Seconds in which a script must notice the failure, before its process is ended."""
 
-HEADLINE = "the ranks wait for each other in different collectives"
-
 _C10D = "torch.distributed.distributed_c10d"
 _LIBRARIES = ("torch.", "thinwire.", "accelerate.", "lightning.fabric.", "contextlib", "threading")
 """Their lines are not named, because they only pass a script's call on."""
 
 _LISTED = 8
+
+
+class ScriptDeadlockError(DeadlockError):
+    """The heartbeat has found that no rank's script can go on."""
 
 
 class Position(msgspec.Struct, array_like=True):
@@ -74,7 +78,7 @@ class ScriptWatch:
         """Return the script's position, or None if it hasn't stood still for long."""
         frames = self._stack()
         # A wait on the wire wakes up now and then, so its own frames don't count.
-        outside = [frame for frame in frames if not _module(frame).startswith("thinwire.wire.")]
+        outside = [frame for frame in frames if not is_in_wire(frame)]
         current = step, [(frame.f_code, frame.f_lasti) for frame in outside]
         if current != self._last or not hears_all:
             self._last, self._since = current, now
@@ -113,7 +117,8 @@ def find_deadlock(reports: Mapping[int, Report]) -> str:
         library = "thinwire" if idle >= STANDSTILL else "torch.distributed"
         lines.append(f"  rank {rank} waits in {library} in step {step}, at {position.line}")
     return "\n".join([
-        f"{HEADLINE}:", *lines[:_LISTED], *["  ..."] * (len(lines) > _LISTED),
+        "the ranks wait for each other in different collectives:",
+        *lines[:_LISTED], *["  ..."] * (len(lines) > _LISTED),
         "All ranks must make the same collective calls in the same order. Look for a condition "
         "that holds on some ranks only",
     ])  # fmt: skip

@@ -6,6 +6,7 @@ has DDP's samples. This file connects the parts with the script's calls:
     _feed.py, _passes.py, _orders.py  cut each global batch, and follow it to its backward pass
     _report.py, _meetings.py          tell the other ranks what this one has seen
     _balancer.py                      decides, by _sizes.py, _room.py and _loss_kind.py
+    ../core/_division.py              holds what is decided, and why batches stay equal
     _guards.py, _trial.py             notice what assumes equal batches, and act on it
     _takeover.py                      gives a lost rank's samples to the others
 """
@@ -16,8 +17,8 @@ import contextlib
 import os
 import weakref
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import Any, cast
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
@@ -26,10 +27,8 @@ from thinwire._backend import estimates
 from thinwire._base.fibers import inside_backward
 from thinwire._base.observing import tell
 from thinwire._base.parts import Parts
-from thinwire._base.patches import COLLECTIVES
-from thinwire._base.patching import patch, patch_everywhere
 from thinwire._base.torch_internals import inside_join, tree_leaves, tree_map_only
-from thinwire.loop.batches._balancer import Balancer, Mode
+from thinwire.loop.batches._balancer import Balancer, Policy
 from thinwire.loop.batches._feed import Feed, tensors_in
 from thinwire.loop.batches._guards import (
     SamplerLength,
@@ -39,31 +38,37 @@ from thinwire.loop.batches._guards import (
     watch_reshaping,
 )
 from thinwire.loop.batches._orders import refuse_collective, samplers_in
-from thinwire.loop.batches._passes import Row
+from thinwire.loop.batches._passes import GlobalBatch
 from thinwire.loop.batches._trial import EQUAL_FLAG, Trial
-from thinwire.loop.core._losses import nodes_behind, watch_losses
+from thinwire.loop.core._division import Cause, Obstacle
+from thinwire.loop.core._losses import nodes_behind
 from thinwire.loop.data._checks import OWN_DATA
 from thinwire.loop.data._schedule import Schedule, schedule_watchers
 from thinwire.loop.hooks._base import AbstractHook, hook_of, open_hooks
 from thinwire.loop.hooks._buckets import has_other_hook
 from thinwire.loop.hooks._fallback import spans_run
 from thinwire.loop.launch import current_launch
+from thinwire.loop.observer._calls import Collective, Forward
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._observer import observer
 from thinwire.loop.public import rank, size
-from thinwire.wire._lost import losses_are_allowed
+from thinwire.wire._lost import lost_hosts_are_allowed
 from thinwire.wire._survivors import lost_ranks
 
 _OUTPUT = "an output of the model that thinwire trains"
 """Marks a node of autograd's graph."""
 
 _SEVERAL_MODELS = "the script trains several models"
+_OWN_DATA = Obstacle(f"{OWN_DATA} says that the hosts have different data")
+_OWN_HOOK = Obstacle("the script's own communication hook hides the ranks' speeds", Cause.DOUBT)
+_JOIN = Obstacle("the script trains inside DDP's join()", Cause.DOUBT)
 
 _KEPT_NUMBERS = 16
 """Single numbers of the script's collectives among which its loss is looked for."""
 
 
 class UnequalBatches:
-    """Watches a process from before the script's first line. Its owner tells it of each DDP model,
-    and of each call of one.
+    """Watches a process from before the script's first line.
 
     Args:
         parts: as `--parts` gives them; None without the flag.
@@ -85,7 +90,7 @@ class UnequalBatches:
         self._balancer: Balancer | None = None
         self._has_successor = False  # whether a model was wrapped after the balancer's had begun
         self._tried_kind: type | None = None
-        self._suspect = ""
+        self._suspect: Obstacle | None = None
         self._has_evaluated = False
         self._is_own_loss = False
         # Between a forward and a backward pass: what collectives overwrite, and its earlier value.
@@ -102,14 +107,20 @@ class UnequalBatches:
         estimates.on_total.append(self._on_total)
         self.undo.callback(estimates.on_total.remove, self._on_total)
         self._sampler_length = SamplerLength(self._on_length, self.undo)
-        self.undo.callback(patch("torch.autograd.backward", self._on_backward))
-        self.undo.callback(watch_losses(self._on_loss))
-        # Before any method's, and so innermost: the ranks have caught up when shapes are compared.
-        names = [*COLLECTIVES.split(), "send", "batch_isend_irecv"]
-        self.undo.callback(patch_everywhere("torch.distributed", names, self._on_collective))
+        events = (
+            (observer.wrapping, self._on_wrap),
+            (observer.before_wrapper, self._before_forward),
+            (observer.after_wrapper, self._after_forward),
+            (observer.backward, self._on_backward),
+            (observer.loss, self._on_loss),
+            (observer.collective, self._on_collective),
+            (observer.message, self._on_collective),
+        )
+        for event, function in cast(Any, events):
+            self.undo.callback(event.listen(Listener.UNEQUAL, function))
 
-    def on_wrap(self, ddp: DistributedDataParallel) -> None:
-        """A model has been wrapped."""
+    def _on_wrap(self, init: Any, ddp: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
+        init(ddp, *args, **kwargs)
         self._feed.models.add(ddp)
         balancer = self._balancer
         if balancer is not None and balancer.hook.model is not ddp.module:
@@ -119,38 +130,36 @@ class UnequalBatches:
     def _on_schedule(self, schedule: Schedule) -> None:
         self._feed.named = getattr(schedule.loader, "batch_sampler", None)
 
-    def before_forward(
-        self, ddp: DistributedDataParallel, args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> None:
-        """A wrapped model is called."""
-        if not self._is_on or inside_backward():
+    def _before_forward(self, forward: Forward) -> None:
+        if not self._is_on or forward.is_repeated:
             return
-        if not torch.is_grad_enabled():
+        ddp = forward.module
+        if not forward.has_gradients:
             self._has_evaluated = True
             self._feed.on_evaluation()
             return
         balancer = self._balancer_for(ddp)
         self._overwritten = deque(maxlen=_KEPT_NUMBERS)
         is_elsewhere = self._has_evaluated or self._feed.is_elsewhere
-        is_new_row = self._feed.on_forward([*args, kwargs])
+        is_new_batch = self._feed.on_forward([*forward.args, forward.kwargs])
         if balancer is not None and balancer.is_active:
             reporter = balancer.reporter
             if self._suspect and not is_elsewhere:
-                reporter.caution = reporter.caution or self._suspect
-            reporter.on_forward(is_new_row, is_elsewhere)
+                reporter.doubt = reporter.doubt or self._suspect
+            reporter.on_forward(is_new_batch, is_elsewhere)
+        batch = self._feed.global_batch
         if balancer is not None and (journal := balancer.hook.journal) is not None:
-            row = self._feed.row
-            journal.batch_factor = 1.0 if row is None else row.factor(balancer.hook.comm.rank)
-        self._suspect = ""
+            journal.batch_factor = 1.0 if batch is None else batch.factor(balancer.hook.comm.rank)
+        self._suspect = None
         self._has_evaluated = False
-        if is_new_row and (row := self._feed.row) is not None and row.is_divided:
-            self._check_divided(ddp, row)
+        if is_new_batch and batch is not None and batch.is_divided:
+            self._check_divided(ddp, batch)
 
-    def after_forward(self, ddp: DistributedDataParallel, output: Any) -> None:
-        """That call has returned. It may have begun a new stage of the training."""
+    def _after_forward(self, forward: Forward, output: Any) -> None:
+        """The call may have begun a new stage of the training."""
         self._reshaping.close()
-        if self._is_on and torch.is_grad_enabled() and not inside_backward():
-            self._balancer_for(ddp)
+        if self._is_on and forward.trains:
+            self._balancer_for(forward.module)
             for tensor in tensors_in([output]) if self._is_divided else ():
                 node: Any = tensor.grad_fn  # torch's annotation makes `metadata` a method
                 if node is not None:
@@ -165,43 +174,43 @@ class UnequalBatches:
         if balancer is None or (is_other and (balancer.hook.closed or self._has_successor)):
             if balancer is not None:
                 balancer.end_shares(_SEVERAL_MODELS)
-                balancer.leave()
-            if not self._is_on or (mode := self._mode_for(hook)) is None:
+                balancer.leave(Obstacle(_SEVERAL_MODELS, Cause.DOUBT))
+            if not self._is_on or (policy := self._policy_for(hook)) is None:
                 return None
-            balancer = Balancer(self._feed, self.trial, mode, self._fixed, self._on_end)
+            balancer = Balancer(self._feed, self.trial, policy, self._fixed, self._on_end)
             self._balancer = balancer
             self._has_successor = False
             self._tried_kind = type(hook.model)
         elif is_other:
-            balancer.reporter.obstacle = _SEVERAL_MODELS
+            balancer.reporter.obstacle = Obstacle(_SEVERAL_MODELS)
             balancer.end_shares(_SEVERAL_MODELS)
             return None
         balancer.attach(hook)
         if os.environ.get(OWN_DATA) == "1":
-            balancer.reporter.obstacle = f"{OWN_DATA} says that the hosts have different data"
+            balancer.reporter.obstacle = _OWN_DATA
         if not spans_run(ddp):
-            balancer.reporter.obstacle = "only some of the ranks train the model"
+            balancer.reporter.obstacle = Obstacle("only some of the ranks train the model")
         if has_other_hook(ddp) and not self._fixed:
-            balancer.leave()  # its waits can't be told from the computing
-            self._say_if_asked("the script's own communication hook hides the ranks' speeds")
+            balancer.leave(_OWN_HOOK)  # its waits can't be told from the computing
+            self._say_if_asked(_OWN_HOOK.reason)
         if inside_join(ddp):
-            balancer.leave()  # a rank without batches would come to no meeting
+            balancer.leave(_JOIN)  # a rank without batches would come to no meeting
             self._feed.stop_guessing()
-            self._say_if_asked("the script trains inside DDP's join()")
+            self._say_if_asked(_JOIN.reason)
         return balancer
 
-    def _mode_for(self, hook: AbstractHook) -> Mode | None:
+    def _policy_for(self, hook: AbstractHook) -> Policy | None:
         if self._parts is not None:
-            return Mode.FIXED if self._fixed else Mode.MEASURED
+            return Policy.FIXED if self._fixed else Policy.MEASURED
         if self.trial.has_begun:
             # Another model may not bear unequal batches, and the ranks can't start again any more.
-            return Mode.IF_UNEVEN if type(hook.model) is self._tried_kind else None
+            return Policy.IF_UNEVEN if type(hook.model) is self._tried_kind else None
         by_default = hook.goes_by_speed and current_launch().restart is not None
-        return Mode.IF_UNEVEN if by_default else Mode.ADVICE
+        return Policy.IF_UNEVEN if by_default else Policy.ADVICE
 
-    def _say_if_asked(self, obstacle: str) -> None:
+    def _say_if_asked(self, reason: str) -> None:
         if self._parts is not None and not (self._has_refused or rank()):
-            tell(f"--parts can't follow this training, because {obstacle}")
+            tell(f"--parts can't follow this training, because {reason}")
         self._has_refused = True
 
     def on_start(self) -> None:
@@ -217,31 +226,36 @@ class UnequalBatches:
 
     def _on_end(self) -> None:
         """With equal batches for good, the script's steps needn't pay for any watching."""
-        if not (self.trial.has_begun or losses_are_allowed()) and self._parts is None:
+        if not (self.trial.has_begun or lost_hosts_are_allowed()) and self._parts is None:
             self._is_on = False
             self.undo.close()
 
-    def _on_fixed(self, row: Row) -> None:
-        if row.is_full:
-            self.trial.use(row.sizes)
+    def _on_fixed(self, global_batch: GlobalBatch) -> None:
+        if global_batch.is_full:
+            self.trial.use(global_batch.sizes)
 
     # A lost rank.
 
     @property
-    def row(self) -> Row | None:
-        """See `Feed.row`."""
-        return self._feed.row
+    def global_batch(self) -> GlobalBatch | None:
+        """See `Feed.global_batch`."""
+        return self._feed.global_batch
 
     def samples_ahead(self, ranks: Sequence[int]) -> int:
-        """The samples of these ranks in the rows that the loader has drawn beyond that one."""
-        return sum(row.sizes[rank] for row in self._feed.rows_ahead for rank in ranks)
+        """The samples of these ranks in the global batches that are drawn beyond that one."""
+        return sum(ahead.sizes[rank] for ahead in self._feed.drawn_ahead for rank in ranks)
 
     def why_no_takeover(self) -> str:
         """What keeps the ranks from taking over another's samples; "" if nothing."""
         balancer = self._balancer
         if balancer is None or balancer.hook.closed:
             return _SEVERAL_MODELS
-        return balancer.obstacle or balancer.reporter.obstacle or self._feed.obstacle
+        agreed = balancer.division.batch_obstacle
+        for obstacle in (agreed, balancer.reporter.obstacle, self._feed.obstacle):
+            # A mere doubt is no reason to leave samples out.
+            if obstacle is not None and obstacle.cause is Cause.SCRIPT:
+                return obstacle.reason
+        return ""
 
     def _lost(self) -> Sequence[int]:
         if self._balancer is None or not (lost := lost_ranks(self._balancer.hook.comm)):
@@ -260,17 +274,17 @@ class UnequalBatches:
         is_first = self._feed.on_backward()
         self._is_own_loss = False
         balancer = self._balancer
-        row = self._feed.row
-        if balancer is None or row is None:
+        global_batch = self._feed.global_batch
+        if balancer is None or global_batch is None:
             return plain(*args, **kwargs)
         if is_first:  # a later pass, as of a probe, may follow the sums for a log
             balancer.grown_loss.before_backward(self._feed.num_requests)
-        if row.is_divided:
+        if global_batch.is_divided:
             self._weighted_backward(balancer, plain, *args, **kwargs)
         else:
             plain(*args, **kwargs)
         if balancer.is_active:
-            balancer.reporter.memory.after_backward(row.sizes[balancer.hook.comm.rank])
+            balancer.reporter.memory.after_backward(global_batch.sizes[balancer.hook.comm.rank])
 
     def _weighted_backward(
         self, balancer: Balancer, plain: Callable[..., None], *args: Any, **kwargs: Any
@@ -286,26 +300,26 @@ class UnequalBatches:
 
     @property
     def _is_divided(self) -> bool:
-        row = self._feed.row
-        return row is not None and row.is_divided
+        global_batch = self._feed.global_batch
+        return global_batch is not None and global_batch.is_divided
 
     def _on_loss(self, loss: torch.Tensor) -> None:
         balancer = self._balancer
-        row = self._feed.row
+        global_batch = self._feed.global_batch
         overwritten = self._overwritten or ()
         self._overwritten = None
-        if balancer is None or row is None:
+        if balancer is None or global_batch is None:
             return
         is_reported = balancer.is_active and self._is_own_loss
-        if not (is_reported or losses_are_allowed()):
+        if not (is_reported or lost_hosts_are_allowed()):
             return
         # The script may sum its loss over the ranks in place, before the backward pass or after it.
         earlier = (value for number, value in overwritten if number.data_ptr() == loss.data_ptr())
         own_loss = next(earlier, loss).clone()
         if is_reported:
             balancer.reporter.on_loss(own_loss)
-        if losses_are_allowed():
-            balancer.grown_loss.add(row, balancer.hook.comm.rank, own_loss)
+        if lost_hosts_are_allowed():
+            balancer.grown_loss.add(global_batch, balancer.hook.comm.rank, own_loss)
 
     def _keep_value(self, tensor: object) -> None:
         """A collective may overwrite this argument, which may turn out to be the loss."""
@@ -316,15 +330,15 @@ class UnequalBatches:
 
     # What assumes equal batches.
 
-    def _check_divided(self, ddp: DistributedDataParallel, row: Row) -> None:
+    def _check_divided(self, ddp: DistributedDataParallel, global_batch: GlobalBatch) -> None:
         current = self._feed.current
         assert current is not None
-        own = row.sizes[rank()]
-        if row.is_taken_over:
+        own = global_batch.sizes[rank()]
+        if global_batch.is_taken_over:
             self.trial.grown_to = max(self.trial.grown_to, own)
             if self._feed.obstacle:  # no meeting would act on it any more
-                self.trial.fail(self._feed.obstacle)
-        if row.is_full and own > current.batch and not self._checked_shapes:
+                self.trial.fail(self._feed.obstacle.reason)
+        if global_batch.is_full and own > current.batch and not self._checked_shapes:
             self._checked_shapes = True
             self._reshaping = watch_reshaping(ddp.module, current.batch, own, self.trial.fail)
         if current.batches is not self._watched_batches:
@@ -354,28 +368,27 @@ class UnequalBatches:
                         f"divides a rank's own total by it, start with {EQUAL_FLAG}"
                     )
 
-    def _on_collective(
-        self, name: str, plain: Callable[..., Any], *args: Any, **kwargs: Any
-    ) -> Any:
+    def _on_collective(self, make_call: Callable[[Collective], Any], call: Collective) -> Any:
+        name, args, kwargs = call
         refuse_collective()
         balancer = self._balancer
         if balancer is None:
-            return plain(*args, **kwargs)
+            return make_call(call)
         self._keep_value(args[0] if args else kwargs.get("tensor"))
         reporter = balancer.reporter
-        if balancer.is_active and not reporter.caution and assumes_equal_sizes(name, args, kwargs):
-            caution = f"the {name} at {place_in_script()} combines more than single numbers"
+        if balancer.is_active and not reporter.doubt and assumes_equal_sizes(name, args, kwargs):
+            reason = f"the {name} at {place_in_script()} combines more than single numbers"
             if reporter.is_inside_step:
-                reporter.caution = f"{caution} inside a step"
+                reporter.doubt = Obstacle(f"{reason} inside a step", Cause.DOUBT)
             else:  # it may follow an epoch or an evaluation, which the next batch will show
-                self._suspect = f"{caution} between two steps"
+                self._suspect = Obstacle(f"{reason} between two steps", Cause.DOUBT)
         with balancer.meetings.waiting():
             # All ranks must agree on whether they compare. Fixed shares begin without a meeting.
             if self.trial.has_begun or self._fixed:
                 wrong = unequal_shapes(name, args, kwargs, self.trial.smallest or 2)
                 if wrong and self.trial.has_begun:
                     self.trial.fail(wrong)
-            return plain(*args, **kwargs)
+            return make_call(call)
 
 
 def _comes_from(losses: Any, model: torch.nn.Module) -> bool:

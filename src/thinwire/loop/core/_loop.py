@@ -28,7 +28,7 @@ On each arrow the program runs (IN_METHOD) and may wait for other ranks. `_body.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol
@@ -36,18 +36,26 @@ from typing import Any, Protocol
 import torch
 from torch import nn
 
-from thinwire._base.fibers import inside_backward, refuse_in_backward
+from thinwire._base.fibers import refuse_in_backward
 from thinwire._base.flat import Flat
 from thinwire._base.observing import tell
 from thinwire._base.torch_internals import keep_versions, mark_stepped
 from thinwire.errors import InputError, ThinwireError
+from thinwire.loop.base._control import Control, LoopComm, disconnect
+from thinwire.loop.base._equalize import (
+    compare_models,
+    equalize,
+    rounds_alike,
+    send_missing,
+    start_rounding,
+)
+from thinwire.loop.base._optimizer import OptimizerPatch
+from thinwire.loop.base._settings import adopt, settings_of
+from thinwire.loop.base._wrappers import how_to_begin_again
 from thinwire.loop.core._body import LoopBody, ServedBody
-from thinwire.loop.core._control import Control, LoopComm, disconnect
+from thinwire.loop.core._division import Division
 from thinwire.loop.core._global_step import GlobalStep
 from thinwire.loop.core._length import TrainingLength
-from thinwire.loop.core._losses import watch_losses
-from thinwire.loop.core._model_hooks import add_forward_pre_hook
-from thinwire.loop.core._optimizer import OptimizerPatch
 from thinwire.loop.core._overlap import Overlap
 from thinwire.loop.core._refuse import (
     ChangeDetector,
@@ -55,23 +63,17 @@ from thinwire.loop.core._refuse import (
     refuse_outside_rounds,
     refuse_wrapped,
 )
-from thinwire.loop.core._settings import adopt, settings_of
 from thinwire.loop.core._states import Request, State
 from thinwire.loop.core._steps import GradientRules, StepAgreement, takes_local_steps
 from thinwire.loop.core._unequal_lengths import AbstractJoin, start_join
 from thinwire.loop.core._unfreezing import can_unfreeze, refuse_unfreezing, take_in_unfrozen
 from thinwire.loop.data._checks import FirstBatchCheck, own_samples, watch_samplers
-from thinwire.loop.hooks._wrappers import how_to_begin_again
+from thinwire.loop.observer._calls import Forward, Kind, kind_of_pass
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._observer import observer
 from thinwire.loop.record._cost import ForwardCost
 from thinwire.loop.record._journal import Journal, Values, say
 from thinwire.loop.record._stats import Counts, Stats
-from thinwire.loop.shared._equalize import (
-    compare_models,
-    equalize,
-    rounds_alike,
-    send_missing,
-    start_rounding,
-)
 from thinwire.methods import Auto, Method
 from thinwire.methods.harm import Cautions
 from thinwire.runtime import MethodState, Runner
@@ -90,23 +92,15 @@ class Choosing(Protocol):
 
     Attributes:
         pending: whether the first choice is still to come.
-        pacing_hint: how the user can allow steps by speed; "" if the loop allows them.
-        speeds: each rank's steps a second, as timed for the choice; empty if there was none.
     """
 
     pending: bool
-    pacing_hint: str
-    speeds: Sequence[float]
 
     def adopt(self, saved: str, size: int, steps: int) -> None:
         """A checkpoint of `size` ranks is about to be loaded, with its method's `repr`."""
 
     def shown(self) -> None:
         """The script has asked for one model, maybe on this rank only. Doesn't block."""
-
-    def follow_shares(self, factor: float | None) -> None:
-        """This rank's batches are about to have so many times the script's size, in place of steps
-        by speed. With None they are equal again."""
 
     def after_round(self) -> None:
         """A round of steps by speed has ended."""
@@ -162,10 +156,12 @@ class Loop:
         passes: training forward passes so far, where they are watched.
         length: knows the steps of the whole training, as far as they can be known.
         samples: the size of this rank's data set, if the script has given it.
-        has_unequal_batches: whether the ranks' batches differ, so that their steps must not.
+        division: says how the ranks divide the work. The loops of one model have the same.
         inside_ddp: whether a hook has muted a DistributedDataParallel around the model.
+        before_zero_grad: called first in `optimizer.zero_grad()`.
         before_step: called first in `optimizer.step()` and in an early exchange.
         after_step: called after each step.
+        after_switch: called when the loop has got another method.
         before_finish: called before the method is run to its end.
         before_last_exchange: called after that, once it is known whether other ranks take further
             steps, which it is told. Only for a loop that `ends_at_rest`.
@@ -198,11 +194,13 @@ class Loop:
         self.length = TrainingLength(optimizer, comm.size, lambda: self.steps)
         self.passes = 0
         self.samples: int | None = None
-        self.has_unequal_batches = False
+        self.division = Division()
         self.inside_ddp = False
 
+        self.before_zero_grad: list[Callable[[], None]] = []
         self.before_step: list[Callable[[], None]] = []
         self.after_step: list[Callable[[], None]] = []
+        self.after_switch: list[Callable[[], None]] = []
         self.before_finish: list[Callable[[], None]] = []
         self.before_last_exchange: Callable[[bool], None] | None = None
         self.after_last_step: Callable[[Loop], None] = lambda loop: None
@@ -349,14 +347,12 @@ class Loop:
             if self.comm.rank == 0:
                 tell(f"{type(self.method).__name__} weighs the ranks by their samples: {sizes}")
 
-    def expect(self, steps: float, pacing_hint: str | None = None) -> None:
-        """Learn the training's length, and whether it can go by speed (see `Choosing`)."""
+    def expect(self, steps: float) -> None:
+        """Learn the training's length."""
         self.length.tell(steps)
         if self.fitting is not None:
             self.fitting.fit(self)
         self.cautions.length(steps)
-        if self.chooser is not None and pacing_hint is not None:
-            self.chooser.pacing_hint = pacing_hint
 
     def choose(self) -> None:
         """Let `auto` settle this step's method, before the gradient is touched. May block."""
@@ -382,6 +378,8 @@ class Loop:
         self.body.weighs_updates = takes_local_steps(method)
         self.decisions.follow(method)
         self.runner.switch(method)
+        for call in self.after_switch:
+            call()
 
     def keep(self, journal: Journal) -> None:
         """Write the training's steps and logged values to this journal from now on."""
@@ -412,7 +410,7 @@ class Loop:
         if several:
             self.stops.append(self.length.watch_loaders())
         if self.method.takes_loss:
-            self.stops.append(watch_losses(self._add_loss))
+            self.stops.append(observer.loss.listen(Listener.METHOD, self._add_loss))
         if self._cost is not None:
             self._cost.attach(self.model)
             self.stops.append(self._cost.detach)
@@ -422,7 +420,7 @@ class Loop:
         self.flat.mark_unused()
 
     def _training(self) -> int | None:
-        return self.steps if self.model.training and torch.is_grad_enabled() else None
+        return self.steps if kind_of_pass(self.model) is Kind.TRAINING else None
 
     def _watch_forward(self) -> None:
         """Let the program run on to where it needs the gradient as soon as a step begins.
@@ -432,12 +430,14 @@ class Loop:
         """
         if not self._watches_forward:
             self._watches_forward = True
-            self.stops.append(add_forward_pre_hook(self.model, self._on_forward, with_kwargs=True))
+            self.stops.append(
+                observer.before_forward(self.model, Listener.METHOD, self._on_forward)
+            )
 
     # The steps.
 
-    def _on_forward(self, model: nn.Module, args: Any, kwargs: Any) -> None:
-        if not model.training or not torch.is_grad_enabled() or inside_backward():
+    def _on_forward(self, forward: Forward) -> None:
+        if forward.kind is not Kind.TRAINING or forward.is_repeated:
             return
         if not self.inside_ddp:
             refuse_wrapped(self.comm.size)
@@ -445,7 +445,7 @@ class Loop:
         self._skip_exchanged()
         if self.chooser is not None:
             self.chooser.on_forward()
-        self._first_batches.see((args, kwargs))
+        self._first_batches.see((forward.args, forward.kwargs))
         if self.state is State.BETWEEN_STEPS:
             if self._changes.unfrozen:  # now, before the method sends anything for this step
                 self.follow_changes()
@@ -473,6 +473,8 @@ class Loop:
         if self.closed:
             self._optimizer_patch.plain_zero_grad(set_to_none)
             return
+        for call in self.before_zero_grad:
+            call()
         self._skip_exchanged()
         if self._overlap is not None:
             self._overlap.refuse_given("zero_grad() was called")

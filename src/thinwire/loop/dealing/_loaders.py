@@ -7,9 +7,10 @@ import sys
 from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
-from torch.utils.data import BatchSampler, DistributedSampler
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from thinwire._base.patching import patch, this_thread
+from thinwire.loop.core._division import Mode, Obstacle
 from thinwire.loop.core._running import running
 from thinwire.loop.data._loaders import is_plain
 from thinwire.loop.dealing._epoch import Epochs, order_of
@@ -18,6 +19,8 @@ from thinwire.loop.dealing._source import why_loop_stops
 from thinwire.loop.dealing._training import WATCHED, Training
 from thinwire.loop.hooks._base import AbstractHook
 from thinwire.loop.hooks._muted import LoopHook
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._observer import observer
 
 
 class DealtLoaders:
@@ -32,8 +35,8 @@ class DealtLoaders:
         self._training: Training | None = None
         self._epochs: Epochs | None = None
         self.undo = contextlib.ExitStack()
-        self.undo.callback(patch("torch.utils.data.DataLoader.__iter__", self._iter))
-        self.undo.callback(patch("torch.utils.data.DataLoader.__len__", self._len))
+        self.undo.callback(observer.loader.listen(Listener.ON_DEMAND, self._iter))
+        self.undo.callback(observer.length(DataLoader).listen(Listener.ON_DEMAND, self._len))
         self.undo.callback(patch("torch.load", load_without_stand_in))
         self._thread = this_thread()
         self._samplers: set[type] = set()
@@ -71,8 +74,7 @@ class DealtLoaders:
         """No sooner, since unequal batches must see who asks for a sampler's length."""
         for kind in {type(batches), type(batches.sampler)} - self._samplers:
             self._samplers.add(kind)
-            target = "torch.utils.data.DistributedSampler.__len__"
-            self.undo.callback(patch(target, self._len, on=kind))
+            self.undo.callback(observer.length(kind).listen(Listener.ON_DEMAND, self._len))
 
     def _iter(self, plain: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
         training = self._training
@@ -96,9 +98,9 @@ class DealtLoaders:
             attempts, collectives = counts if training is before else (0, 0)
             if training is None or training.attempts == attempts:
                 continue
-            if obstacle := self._why_not(training, loader, given):
+            if reason := self._why_not(training, loader, given):
                 for known in self._trainings.values():
-                    known.set_obstacle(obstacle)
+                    known.division.keep_steps_equal(Obstacle(reason))
             elif not (training.refused or training.busy):
                 if self._epochs is None or self._epochs.loader is not loader:
                     self._epochs = Epochs(training, loader, given)
@@ -117,7 +119,7 @@ class DealtLoaders:
             return reason
         if list(running) != training.loops:
             return "the script trains several models"
-        if training.loops[0].has_unequal_batches and training.deals:
+        if training.division.mode is Mode.UNEQUAL_BATCHES and training.deals:
             return "their batches have unequal sizes instead"
         if (sampler.rank, sampler.num_replicas) != (comm.rank, comm.size):
             return "the DistributedSampler doesn't divide the data among all ranks"
@@ -151,8 +153,8 @@ def _by_dealer(last: Epochs) -> Generator[Any, None, None]:
     """A rank's own batches, by workers that can go on with dealt ones."""
     dealer = last.dealer
     dealer.end_epoch()
-    dealer.order, dealer.num_rows = order_of(last.loader), last.length
-    yield from dealer.take_own(range(dealer.num_rows))
+    dealer.order, dealer.num_batches = order_of(last.loader), last.length
+    yield from dealer.take_own(range(dealer.num_batches))
     dealer.end_epoch()
 
 

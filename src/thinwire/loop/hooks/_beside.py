@@ -11,16 +11,14 @@ import contextlib
 from collections.abc import Sequence
 from functools import partial
 
-import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from thinwire._base.fibers import inside_backward
 from thinwire.loop.core._loop import Loop
-from thinwire.loop.core._model_hooks import add_forward_pre_hook
 from thinwire.loop.core._states import State
 from thinwire.loop.hooks._base import hook_of
-from thinwire.loop.hooks._wrappers import alive
-from thinwire.loop.launch import current_launch
+from thinwire.loop.observer._calls import Forward
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._observer import observer
 from thinwire.loop.shared._sharing import Sharing
 from thinwire.methods import Continuous
 
@@ -38,20 +36,9 @@ def train_beside_others(
     for loop in loops:
         loop.before_step.append(partial(_before_step, sharing, loop))
         loop.after_step.append(partial(_after_step, sharing))
-    has_searched = False
-
-    def watch_wrappers() -> None:
-        """After the first step, since a script may wrap further models after it has hooked one."""
-        nonlocal has_searched
-        if not has_searched:
-            has_searched = True
-            for ddp in alive("torch.nn.parallel", "DistributedDataParallel", loops[0].optimizer):
-                if "reducer" in vars(ddp) and not _is_muted(ddp):
-                    undo.callback(add_forward_pre_hook(ddp, before_wrapper))
-
-    # A launcher sees every call of a wrapper, and tells of it.
-    if current_launch().record is None and not loops[0].comm.simulated:
-        loops[0].after_step.append(watch_wrappers)
+    if not loops[0].comm.simulated:  # there no rank can ask for the others' weights
+        on_wrapper = partial(_before_wrapper, sharing)
+        undo.callback(observer.before_wrapper.listen(Listener.OTHER_MODELS, on_wrapper))
 
 
 def before_meeting(own: Sharing | None = None) -> None:
@@ -61,16 +48,16 @@ def before_meeting(own: Sharing | None = None) -> None:
         sharing.before_meeting()
 
 
-def before_wrapper(ddp: DistributedDataParallel, *_: object) -> None:
+def _before_wrapper(sharing: Sharing, forward: Forward) -> None:
     """A wrapper is called. Unless it is muted, it may send its buffers now and gradients next."""
-    if not _sharings or inside_backward() or _is_muted(ddp):
+    if forward.is_repeated or _is_muted(forward.module):
         return
+    ddp = forward.module
     # Only passes that all ranks make may count, and one rank may evaluate alone.
-    sends_gradients = torch.is_grad_enabled() and ddp.require_backward_grad_sync
+    sends_gradients = forward.has_gradients and ddp.require_backward_grad_sync
     sends_gradients = sends_gradients and any(param.requires_grad for param in ddp.parameters())
     if sends_gradients or ddp.will_sync_module_buffers():
-        for sharing in _sharings:
-            sharing.before_collective()
+        sharing.before_collective()
 
 
 def _is_muted(ddp: DistributedDataParallel) -> bool:

@@ -1,8 +1,7 @@
 """Lets a script's training go on without a lost joiner, and says what that has cost.
 
-Rank 0 learns of a loss when a connection ends, or from its launcher, which also notices silence and
-knows the reason. `wire/_lost.py` then makes all survivors agree. The launcher reads from a file
-whether the training could go on, and otherwise ends the run as `_rescue.py` describes.
+Rank 0 learns of a lost host when a connection ends, or from its launcher, which also notices
+silence and knows the reason. `wire/_lost.py` then makes all survivors agree.
 """
 
 from __future__ import annotations
@@ -12,38 +11,36 @@ import numbers
 import os
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
 import torch
-from torch.nn.parallel import DistributedDataParallel
 
 from thinwire._backend import estimates
 from thinwire._backend.group import WireGroup
-from thinwire._base.fibers import inside_backward
 from thinwire._base.observing import tell
-from thinwire._base.patching import patch_everywhere
 from thinwire.loop import rank, size
 from thinwire.loop.interface import (
+    Collective,
+    Forward,
     Journal,
     LeftOut,
+    Listener,
     Loop,
     UnequalBatches,
     hook_of,
     num_samples,
+    observer,
     open_hooks,
     running,
 )
 from thinwire.methods import SSGD, Auto, load_method
 from thinwire.methods._going_on import goes_on
 from thinwire.report.words import join_words
+from thinwire.run._unedited._mailbox import File, Job, Mailbox
 from thinwire.run._unedited._rescue import Rescue
-from thinwire.run._unedited.failure import GO_ON_FILE, read_lost_hosts
-from thinwire.wire._lost import Decider, allow_losses
-
-_TURN = 0.1
+from thinwire.wire._lost import Decider, allow_lost_hosts
 
 _REASON_WAIT = 3.0
 """Seconds for which the line waits for the launcher's reason, which says more than a closed
@@ -56,7 +53,7 @@ _ESTIMATES = (
 
 
 @dataclass
-class _Loss:
+class _LostHost:
     """A lost host. Its name is empty until the launcher has given it."""
 
     ranks: list[int]
@@ -74,47 +71,45 @@ class _Loss:
 
 
 class GoingOn:
-    """One rank's part. It does nothing unless `run --hosts` and the method allow losses.
+    """One rank's part. It does nothing unless `run --hosts` and the method allow going on.
 
     Args:
+        mailbox: leads to the launcher.
         method: the name that `--method` gives, or "auto".
         rescue: keeps the weights where the script can't go on after all.
-        is_stopping: whether the run is being stopped, so that an ending joiner isn't lost.
 
     Attributes:
         unequal: gives a lost rank's samples to the others; None with equal batches.
     """
 
-    def __init__(self, method: str, rescue: Rescue, is_stopping: Callable[[], bool]):
+    def __init__(self, mailbox: Mailbox, method: str, rescue: Rescue):
         self.unequal: UnequalBatches | None = None
+        self._mailbox = mailbox
         self._rescue = rescue
-        self._is_stopping = is_stopping
-        self._file: Path | None = None  # on rank 0, while it decides
-        self._decider = Decider(self._may_go_on, self._on_loss)
+        self._file: File | None = None  # `go_on` on rank 0, while it decides
+        self._decider = Decider(self._may_go_on, self._on_lost_host)
         self._left_out = LeftOut()
-        self._losses: list[_Loss] = []
+        self._lost_hosts: list[_LostHost] = []
         self._journal: Journal | None = None
-        self._last_row: object = None
+        self._last_batch: object = None
         self._steps = 0
         self._is_suited = self._is_watching = False
         self._has_estimated = self._has_told_of_estimates = False
         self._telling = threading.Lock()
         self._pid = os.getpid()
-        name = os.environ.get(GO_ON_FILE)
-        if not name or not goes_on(load_method(method)):
+        if not mailbox.may_go_on or not goes_on(load_method(method)):
             return
-        allow_losses(self._decider)
-        patch_everywhere("torch.distributed", ("all_gather_object", "gather_object"), _gather)
+        allow_lost_hosts(self._decider)
+        observer.collective.listen(Listener.GOING_ON, _on_collective)
         if rank() == 0:
-            self._file = Path(name)
+            self._file = mailbox.go_on
+            observer.before_wrapper.listen(Listener.GOING_ON, self._before_forward)
             estimates.on_estimate.append(lambda: setattr(self, "_has_estimated", True))
 
-    def before_forward(
-        self, ddp: DistributedDataParallel, args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> None:
-        """A wrapped model is called."""
-        if self._file is None or not torch.is_grad_enabled() or inside_backward():
+    def _before_forward(self, forward: Forward) -> None:
+        if self._file is None or not forward.trains:
             return
+        ddp, args, kwargs = forward[:3]
         hook = hook_of(ddp.module)
         loop = hook.loops[0] if hook is not None and hook.loops else None
         self._is_suited = loop is not None and isinstance(ddp.process_group, WireGroup)
@@ -122,17 +117,17 @@ class GoingOn:
             return
         self._journal = self._journal if loop.journal is None else loop.journal
         self._steps = loop.steps
-        row = None if self.unequal is None else self.unequal.row
-        if row is None and loop.global_step.has_gone_by_speed:
+        global_batch = None if self.unequal is None else self.unequal.global_batch
+        if global_batch is None and loop.division.has_gone_by_speed:
             self._left_out.on_dealt_batch(loop, num_samples([*args, kwargs]))
-        elif row is None:
+        elif global_batch is None:
             self._left_out.on_batch(loop, [num_samples([*args, kwargs])] * size())
-        elif row is not self._last_row:
-            self._left_out.on_batch(loop, row.sizes)
-        self._last_row = row
+        elif global_batch is not self._last_batch:
+            self._left_out.on_batch(loop, global_batch.sizes)
+        self._last_batch = global_batch
         if not self._is_watching:
             self._is_watching = True
-            threading.Thread(target=self._watch, daemon=True).start()
+            self._mailbox.watch(self._look)
 
     def close(self) -> str:
         """The script has ended. Returns what its summary must repeat, and records that."""
@@ -142,13 +137,13 @@ class GoingOn:
             if (file := self._file) is None or not self._is_watching:
                 return ""
             with contextlib.suppress(OSError):
-                file.unlink()
-            self._read_launcher(file)
+                file.remove()
+            self._read_launcher()
             self._file = None
             self._tell(is_late=True)
-        if not self._losses:
+        if not self._lost_hosts:
             return ""
-        hosts = "; and without ".join(map(str, self._losses))
+        hosts = "; and without ".join(map(str, self._lost_hosts))
         text = f"Warning: the run went on without {hosts}. {_left_out_words(self._left_out.total)}."
         if self._has_estimated:
             text += " The script's later sums and gathers of single numbers were estimates."
@@ -160,22 +155,22 @@ class GoingOn:
 
     def _may_go_on(self) -> bool:
         is_on_trial = self.unequal is not None and self.unequal.trial.is_on
-        is_over = self._file is None or self._is_stopping()
+        is_over = self._file is None or self._mailbox.stop.exists()  # a stopped joiner isn't lost
         if not self._is_suited or not self._steps or is_on_trial or is_over:
             return False
         return all(hook.loops for hook in list(open_hooks)) and all(map(_goes_on, list(running)))
 
-    def _on_loss(self, ranks: list[int], reason: str) -> None:
+    def _on_lost_host(self, ranks: list[int], reason: str) -> None:
         loop = next(iter(list(running)), None)
         steps = self._steps + 1 if loop is None else loop.steps
         outlook = "The training is over, so no samples were left out"
         if loop is not None:
             outlook = self._outlook(loop, ranks)
-        self._losses.append(_Loss(ranks, reason, steps, outlook))
+        self._lost_hosts.append(_LostHost(ranks, reason, steps, outlook))
         self._rescue.on_going_on(reason)
 
     def _outlook(self, loop: Loop, ranks: list[int]) -> str:
-        count = self._left_out.on_loss(loop, ranks)
+        count = self._left_out.on_lost(loop, ranks)
         if (desk := self._left_out.desk) is not None:
             obstacle = "the script needs equally many steps on all ranks" * desk.is_even
         elif self.unequal is None:
@@ -189,40 +184,51 @@ class GoingOn:
             f"{_left_out_words(count)} so far, and its share of each further step is too"
         )
 
-    # The thread.
+    # Called by the mailbox.
 
-    def _watch(self) -> None:
-        could_go_on = False
-        while True:
-            with self._telling:
-                if (file := self._file) is None:
-                    return
-                if self._may_go_on() != could_go_on:
-                    with contextlib.suppress(OSError):
-                        file.unlink() if could_go_on else file.touch()
-                        could_go_on = not could_go_on
-                self._read_launcher(file)
-                self._tell(is_late=False)
-            time.sleep(_TURN)
+    def _look(self) -> Job | None:
+        if (file := self._file) is None:
+            return None
+        has_news = self._may_go_on() != file.exists() or self._mailbox.all_lost()
+        are_told = all(host.is_told for host in self._lost_hosts)
+        has_lines = self._has_estimated != self._has_told_of_estimates or not are_told
+        return self._update if has_news or has_lines else None
 
-    def _read_launcher(self, file: Path) -> None:
-        for name, ranks, reason in read_lost_hosts(file):
-            if not self._decider.lose(ranks, reason):
+    def _update(self) -> None:
+        with self._telling:
+            if (file := self._file) is None:
+                return
+            if self._may_go_on():
+                file.write()
+            else:
+                with contextlib.suppress(OSError):
+                    file.remove()
+            self._read_launcher()
+            self._tell(is_late=False)
+
+    def _read_launcher(self) -> None:
+        for file in self._mailbox.all_lost():
+            if (news := file.read()) is None:
+                continue
+            with contextlib.suppress(OSError):  # the decider ignores a repeated report
+                file.remove()
+            name, ranks, reason, needs_lost_rank = news
+            if not self._decider.lose(ranks, reason, needs_lost_rank):
                 self._rescue.give_up(reason)
-            for loss in self._losses:
-                if loss.ranks[0] in ranks and not loss.is_told:
-                    loss.name, loss.reason = name, reason
+            for host in self._lost_hosts:
+                if host.ranks[0] in ranks and not host.is_told:
+                    host.name, host.reason = name, reason
 
     def _tell(self, is_late: bool) -> None:
-        for loss in list(self._losses):
-            is_due = is_late or loss.name or time.monotonic() > loss.time + _REASON_WAIT
-            if is_due and not loss.is_told:
-                loss.is_told = True
-                tell(f"the run goes on without {loss}. {loss.outlook}")
+        for host in list(self._lost_hosts):
+            is_due = is_late or host.name or time.monotonic() > host.time + _REASON_WAIT
+            if is_due and not host.is_told:
+                host.is_told = True
+                tell(f"the run goes on without {host}. {host.outlook}")
                 if self._journal is not None:
-                    who = loss.name or f"rank {loss.ranks[0]}"
-                    self._journal.mark(f"{who} lost", time.monotonic() - loss.time)
-        are_told = all(loss.is_told for loss in self._losses)
+                    who = host.name or f"rank {host.ranks[0]}"
+                    self._journal.mark(f"{who} lost", time.monotonic() - host.time)
+        are_told = all(host.is_told for host in self._lost_hosts)
         if self._has_estimated and are_told and not self._has_told_of_estimates:
             self._has_told_of_estimates = True
             tell(_ESTIMATES)
@@ -239,15 +245,18 @@ def _left_out_words(count: int) -> str:
     return f"About {count:,} samples were left out" if count else "No samples were left out"
 
 
-def _gather(name: str, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+def _on_collective(make_call: Callable[[Collective], Any], call: Collective) -> Any:
     """The backend sees only an object's bytes, so it is told here if those are single numbers."""
-    if not _is_metric(kwargs["obj"] if "obj" in kwargs else args[name == "all_gather_object"]):
-        return plain(*args, **kwargs)
-    if name == "all_gather_object":
-        has_repeated = estimates.gather_objects(lambda: plain(*args, **kwargs))
+    if call.name not in ("all_gather_object", "gather_object"):
+        return make_call(call)
+    is_for_all = call.name == "all_gather_object"
+    if not _is_metric(call.kwargs["obj"] if "obj" in call.kwargs else call.args[is_for_all]):
+        return make_call(call)
+    if is_for_all:
+        has_repeated = estimates.gather_objects(lambda: make_call(call))
     else:
         with estimates.repeating_for_lost() as repeats:
-            plain(*args, **kwargs)
+            make_call(call)
         has_repeated = bool(repeats.ranks)
     if has_repeated:
         estimates.note_estimate()

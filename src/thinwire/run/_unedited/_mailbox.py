@@ -1,0 +1,214 @@
+"""What a launcher of `run --hosts` and the ranks of its host tell each other.
+
+They use files in one temporary folder, since a file also reaches a Python that the script has
+started, and outlasts a rank that is killed. The launcher's side is in `hosts/_ranks`.
+
+A failure. The rank writes `error`. Its launcher tells that to all hosts, which end their ranks.
+
+A stop (`_stopping.py`). The launcher names the signal in `stop`, waits for each rank's `ready`, and
+sends the signal. If the script then saves no weights, rank 0 rescues them.
+
+A restart (`restart.py`). While `trial` exists, unequal batches are being tried. After a failure in
+that time, the launchers kill all ranks, cut the run's record back to the size that rank 0 has noted
+in `record`, and start new ranks with a new mailbox.
+
+Going on (`_going_on.py`). `go_on` exists while rank 0 could do without a joiner. The first host's
+launcher then writes a file `lost` for each lost joiner, and rank 0 decides.
+
+A rescue (`_rescue.py`). Without `go_on`, that launcher writes the reason into `alone`, and ends the
+other joiners. If `started` exists, it leaves its own ranks running, and rank 0 saves as soon as its
+script needs another rank. While `saving` exists, the launcher kills no rank.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from thinwire._base import log
+from thinwire._base.files import write_whole
+from thinwire._base.observing import one_line
+from thinwire._base.system.files import replace
+from thinwire.errors import InputError, PeerDiedError, ThinwireError, WorkerFailedError
+from thinwire.run._unedited._disk import full_disk_behind
+
+TIME_TO_SAVE = 30.0
+"""Seconds that a script has after a signal, as under torchrun."""
+
+TURN = 0.1
+"""Seconds between two looks of a rank's thread."""
+
+_VARIABLE = "THINWIRE_MAILBOX"
+
+_HEAD_START = 0.5
+"""Seconds that a rank waits first. If its error only follows from another rank's end, the
+launchers learn of that cause meanwhile."""
+
+MAX_ERROR = 2000
+"""Characters of an error's message."""
+
+_ROOM = 8 * MAX_ERROR
+"""Bytes that are reserved for a message. JSON needs up to six for a character."""
+
+Job = Callable[[], None]
+
+
+class Failure(NamedTuple):
+    """Why a rank has ended. For the last field, see `FailureKind` in `wire/_lost.py`."""
+
+    message: str
+    exit_code: int = 1
+    needs_lost_rank: bool = False
+
+
+class File:
+    """One message in JSON. Without a path it never exists, and writing it does nothing."""
+
+    def __init__(self, path: Path | None):
+        self._path = path
+
+    def exists(self) -> bool:
+        """Whether it has been written."""
+        return self._path is not None and self._path.exists()
+
+    def read(self) -> Any:
+        """Its value, or None if it has none yet."""
+        with contextlib.suppress(OSError, ValueError):
+            return self._path and json.loads(self._path.read_bytes())
+
+    def reserve(self) -> None:
+        """Take room on the disk now, so that `write` works when it is full. Raises an OSError."""
+        if self._path is not None:
+            self._path.with_suffix(".room").write_bytes(b" " * _ROOM)
+
+    def write(self, value: object = None) -> None:
+        """Make the file appear with its whole value, if the disk allows. None needs no room."""
+        if self._path is None:
+            return
+        data = json.dumps(value, ensure_ascii=False).encode(errors="replace")
+        with contextlib.suppress(OSError):
+            if value is None:
+                self._path.touch()
+            elif (room := self._path.with_suffix(".room")).exists():
+                with room.open("r+b") as stream:
+                    stream.write(data)
+                    stream.truncate()
+                replace(room, self._path)
+            else:  # none was reserved, or an earlier value has taken it
+                write_whole(self._path, data)
+
+    def remove(self) -> None:
+        """Take the message back. Raises an OSError."""
+        if self._path is not None:
+            self._path.unlink(missing_ok=True)
+
+
+@dataclass
+class Mailbox:
+    """The files that the top of this module explains, and the one thread that polls them in a rank.
+
+    Args:
+        folder: Holds the files. It is empty under any other launcher, which hears and says nothing.
+        rank: The rank of this process; None in the launcher.
+        log_file: The launcher's log.
+        may_go_on: Whether the run may go on without a lost joiner.
+        is_restarted: Whether this is the second attempt, whose equal batches overrule `--parts`.
+    """
+
+    folder: str = ""
+    rank: int | None = None
+    log_file: str = ""
+    may_go_on: bool = False
+    is_restarted: bool = False
+
+    def __post_init__(self) -> None:
+        self.stop = self._file("stop")
+        self.alone = self._file("alone")
+        self.started = self._file("started")
+        self.trial = self._file("trial")
+        self.record = self._file("record")
+        self.go_on = self._file("go-on")
+        self.saving = self._file("saving")
+        self._has_told_error = False
+        self._looks: list[Callable[[], Job | None]] = []
+
+    def variables(self, rank: int) -> dict[str, str]:
+        """The environment in which `of_rank` gives that rank's end of this mailbox."""
+        return {_VARIABLE: json.dumps(asdict(self) | {"rank": rank})}
+
+    @staticmethod
+    def of_rank() -> Mailbox:
+        """The mailbox that this process has got from its launcher, or else one without a folder."""
+        return Mailbox(**json.loads(os.environ.get(_VARIABLE, "{}")))
+
+    def ready(self, rank: int | None) -> File:
+        """Exists when that rank is ready for the signal."""
+        return self._file(f"ready-{rank}")
+
+    def error(self, rank: int | None) -> File:
+        """Holds that rank's `Failure`."""
+        return self._file(f"error-{rank}")
+
+    def lost(self, host: int) -> File:
+        """Holds that host's name, its ranks, the reason, and `needs_lost_rank` of its failure."""
+        return self._file(f"lost-{host}.json")
+
+    def all_lost(self) -> list[File]:
+        """Those files `lost` that exist."""
+        return [File(path) for path in sorted(Path(self.folder).glob("lost-*.json"))]
+
+    def _file(self, name: str) -> File:
+        return File(Path(self.folder, name) if self.folder else None)
+
+    def tell_error(self, error: BaseException, needs_lost_rank: bool = False) -> bool:
+        """Report this rank's first error. Call it before the other ranks are told. Blocks.
+
+        Returns:
+            Whether it is a refusal, which all ranks raise alike and the launcher prints whole.
+        """
+        if not isinstance(error, Exception) or not self.folder or self._has_told_error:
+            return False
+        self._has_told_error = True
+        log.failed("the script", error)
+        follows = isinstance(error, PeerDiedError | WorkerFailedError)
+        disk = "" if follows else full_disk_behind(error)
+        if not disk:
+            time.sleep(_HEAD_START)
+        is_own = isinstance(error, ThinwireError)
+        message = (str(error) if is_own else one_line(error))[:MAX_ERROR]
+        is_whole = len(message) < MAX_ERROR and not hasattr(error, "__notes__")
+        if disk:
+            message = f"{message.rstrip('. ')}. {disk}"
+        exit_code = error.exit_code if is_own else 1
+        self.error(self.rank).write(Failure(message, exit_code, needs_lost_rank))
+        return isinstance(error, InputError) and is_whole
+
+    def watch(self, look: Callable[[], Job | None]) -> None:
+        """Have this rank's polling thread call `look` in every turn from now on.
+
+        A look must not block. What may block, such as a save or a print, it returns as a job. That
+        runs in a thread of its own, and until its end only the other looks are called.
+        """
+        self._looks.append(look)
+        if self._looks[0] is look:
+            threading.Thread(target=self._poll, daemon=True).start()
+
+    def _poll(self) -> None:
+        jobs: dict[object, threading.Thread] = {}
+        while True:
+            for look in self._looks:
+                with log.surviving("watching the launcher"):
+                    if (look not in jobs or not jobs[look].is_alive()) and (job := look()):
+                        jobs[look] = threading.Thread(target=job, daemon=True)
+                        try:
+                            jobs[look].start()
+                        except RuntimeError:  # Python 3.12 starts no thread during `atexit`
+                            job()
+            time.sleep(TURN)
