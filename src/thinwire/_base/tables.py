@@ -1,6 +1,7 @@
 """Tables that users bring: from spreadsheets, from measuring scripts, typed by hand.
 
 The separator is the one that makes most numbers of the cells: comma, semicolon, tab, bar or spaces.
+Spaces count only where no other separator makes a table, since a name such as "RTX 3060" has them.
 Blank rows, comments, closing separators and Excel's `sep=;` line say nothing and are left out.
 """
 
@@ -114,7 +115,9 @@ def read_sheet(path: str | os.PathLike[str], *, words: bool = False, limit: int 
         header = next((line for line in filled if set(line) & set(_SEPARATORS[:-1])), "")
         separator = max(_SEPARATORS[:-1], key=header.count)
     else:
-        separator = max(_SEPARATORS, key=lambda each: _worth(filled, each))
+        others = _SEPARATORS[:-1]
+        has_other = any(_makes_table(filled, each) for each in others)
+        separator = max(others if has_other else _SEPARATORS, key=lambda each: _worth(filled, each))
     try:
         rows = _split(lines, separator)
     except csv.Error as error:
@@ -152,6 +155,22 @@ def is_number(text: str) -> bool:
     except InputError:
         return False
     return True
+
+
+def _makes_table(lines: list[str], separator: str) -> bool:
+    """Whether a separator other than the space divides most lines, and leaves no numbers joined."""
+    try:
+        rows = [row.cells for row in _split(lines, separator)]
+    except csv.Error:
+        return False
+    divided = [cells for cells in rows if cells[1:]]
+    if 2 * len(divided) < len(rows):
+        return False
+    for cell in chain.from_iterable(divided):
+        if " " in cell and not is_number(cell) and all(map(is_number, cell.split())):
+            return False
+    # Decimal commas also divide every line, except the header.
+    return separator != "," or any(not any(map(is_number, cells)) for cells in divided)
 
 
 def _worth(lines: list[str], separator: str) -> tuple[int, int]:
