@@ -46,3 +46,8 @@ def test_that_holds_without_a_header_and_with_decimal_commas(tmp_path, separator
 )
 def test_spaces_still_separate_beside_decimal_commas_and_stray_tabs(tmp_path, text):
     assert cells_of(tmp_path, text) == [line.split() for line in text.splitlines()]
+
+
+def test_a_no_break_space_makes_no_second_name(tmp_path):
+    rows = cells_of(tmp_path, "gpu\tlimit\nRTX\xa03060\t100\nRTX 3060\t120\n")
+    assert rows[1:] == [["RTX 3060", "100"], ["RTX 3060", "120"]]

@@ -122,6 +122,8 @@ def read_sheet(path: str | os.PathLike[str], *, words: bool = False, limit: int 
         rows = _split(lines, separator)
     except csv.Error as error:
         raise InputError(f"{name}: {error}; is a quote left open?") from None
+    if not words:  # a pasted name may have no-break spaces in some rows; a file's name keeps them
+        rows = [Row(row.line, [cell.replace("\xa0", " ") for cell in row.cells]) for row in rows]
     return Sheet(name=name, rows=_without_margin(rows), separator=separator, encoding=encoding)
 
 
