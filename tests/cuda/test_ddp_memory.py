@@ -75,8 +75,8 @@ def test_local_steps_hold_weights_gradients_and_adam_and_no_buckets(ranks):
         assert 16 <= local <= plain - 3, (local, plain)
 
 
-def test_an_evaluation_inside_a_round_adds_one_copy_of_the_weights(ranks):
-    assert [result["localsgd"][1] for result in ranks] == pytest.approx([20, 20], abs=0.6)
+def test_an_evaluation_inside_a_round_adds_no_copy_of_the_weights(ranks):
+    assert [result["localsgd"][1] for result in ranks] == pytest.approx([16, 16], abs=0.6)
 
 
 def test_ddp_averages_gradients_again_after_the_hook(ranks):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 
 import pytest
@@ -42,7 +43,8 @@ def test_the_length_comes_from_the_scheduler_and_the_loader(make, each_step, len
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     scheduler = make(optimizer)
     with tw.distribute(model, optimizer, method="auto", progress=False):
-        with running[0].length.watch_loaders():  # a single rank leaves the loaders alone
+        with contextlib.ExitStack() as undo:  # a single rank leaves the loaders alone
+            undo.callback(running[0].length.watch_loaders())
             for index, x in zip(range(14), DataLoader(torch.ones(40, 2)), strict=False):
                 model(x).sum().backward()
                 if index == 4:

@@ -1,6 +1,6 @@
 """Notices that a script has put other weights into its model between two steps.
 
-Shape suffixes: P all parameters, L layers, S sampled weights of one layer.
+Shape suffixes: P all parameters, L layers, S sampled weights of one layer, N steps.
 """
 
 from __future__ import annotations
@@ -60,6 +60,8 @@ class EditWatch:
         self._index_LS = torch.stack(places)
         self._device_index_LS = copied_to(self._index_LS, device)
         self._is_matrix_L = torch.tensor([len(layer.shape) > 1 for layer in layers], device="cpu")
+        is_tiny = [layer.numel < _LAYER_SAMPLES for layer in layers]
+        self._is_tiny_L = torch.tensor(is_tiny, device="cpu")
         self._began: HostCopy | None = None
         self._left: HostCopy | None = None
         self._steps: deque[tuple[HostCopy, HostCopy]] = deque(maxlen=_REMEMBERED_STEPS)
@@ -125,11 +127,13 @@ class EditWatch:
         steps = [step_L for step_L in steps if step_L.any()]
         if not steps:
             return newest_L
-        median_L = torch.stack(steps).median(dim=0).values
+        # The steps of a few weights, such as a single bias, are often near zero by chance.
+        steps_NL = torch.stack(steps)
+        usual_L = torch.where(self._is_tiny_L, steps_NL.amax(0), steps_NL.median(0).values)
         # A script that goes back after a spike undoes steps which were as large as the edit.
-        if 0 < _CALMER * newest_L.mean() < median_L.mean():
+        if 0 < _CALMER * newest_L.mean() < usual_L.mean():
             return newest_L
-        return median_L
+        return usual_L
 
     def _sample(self, params_P: torch.Tensor) -> HostCopy:
         index_LS = self._index_LS if params_P.is_cpu else self._device_index_LS
