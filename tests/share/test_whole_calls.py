@@ -371,6 +371,7 @@ LATER = {
     "a read of an input's gradient": "train.x = x",
     "a hook on an input": "x.register_hook(record)",
     "a hook": "net.head.bias.register_hook(lambda gradient: gradient * 0.9)",
+    "a hook between calls": "net.head.bias.register_hook(lambda gradient: gradient * 0.9)",
     "a kept gradient": "train.kept = net.head.bias.grad",
     "a write to the weights": "net.head.weight.data *= 0.9",
 }
@@ -381,7 +382,7 @@ LATER = {
 def test_what_begins_after_the_checks_spoils_no_step(share, name, host):
     """The script does it in one call of each kind: a joiner's, or one whose pass would wait."""
     change = LATER[name].strip()
-    is_between = name == "a write to the weights"
+    is_between = name in ("a write to the weights", "a hook between calls")
     script = f"""
         class Model(Net):
             def forward(self, x):

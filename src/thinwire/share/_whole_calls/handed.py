@@ -19,7 +19,7 @@ from thinwire.share._calls.takeover import Gradients, Takeover
 from thinwire.share._calls.task import CallTask, GradOutputs, backward
 from thinwire.share._checking.deterministic import weights_as
 from thinwire.share._script.bulk import data_of, set_data
-from thinwire.share._script.gradients import spare_hooks
+from thinwire.share._script.gradients import spare_hooks, without_hooks
 from thinwire.share._script.marks import Path
 from thinwire.share._script.state import State
 from thinwire.share._script.trees import map_tensors, plain_data
@@ -155,6 +155,7 @@ class HandedCall:
         with (
             self.origin.running(self.state.params),
             self.origin.detecting_anomalies(),
+            without_hooks(self.state.params),  # any that they have now came after the pass
             self.repeated() as here,
         ):
             here.accumulate(grad_outputs)

@@ -22,7 +22,7 @@ from thinwire.share._calls.task import GradOutputs, backward
 from thinwire.share._errors import log_error
 from thinwire.share._script.bulk import are_none, gradients_of, set_gradients
 from thinwire.share._script.devices import Moment, Stopwatch
-from thinwire.share._script.gradients import gradients_aside
+from thinwire.share._script.gradients import gradients_aside, without_hooks
 from thinwire.share._script.marks import differences
 from thinwire.share._script.state import State
 from thinwire.share._transport.stream import accumulate
@@ -147,6 +147,7 @@ class OwnBackward:
             origin.detecting_anomalies(),
             torch.inference_mode(False),
             trained_as(self._call.state),
+            without_hooks(self.params),  # a pass is put off only while they have none
             computing_with(self.params, self._weights, self._versions),
             gradients_aside(self.params),
         ):
