@@ -25,7 +25,7 @@ _REMEMBERED_STEPS = 7
 """Their median is the measure of an edit, since single steps vary much."""
 
 _CALMER = 10
-"""A step that is so many times smaller than those shows that a spike has ended."""
+"""A step that is so many times smaller than those, in most layers, shows that a spike has ended."""
 
 _GOLDEN_RATIO = (5**0.5 - 1) / 2
 """Its multiples spread evenly over a layer, and follow no row or column of a matrix."""
@@ -131,7 +131,8 @@ class EditWatch:
         steps_NL = torch.stack(steps)
         usual_L = torch.where(self._is_tiny_L, steps_NL.amax(0), steps_NL.median(0).values)
         # A script that goes back after a spike undoes steps which were as large as the edit.
-        if 0 < _CALMER * newest_L.mean() < usual_L.mean():
+        is_calmer_L = _CALMER * newest_L < usual_L
+        if newest_L.any() and 2 * is_calmer_L.sum() > usual_L.count_nonzero():
             return newest_L
         return usual_L
 
