@@ -154,3 +154,35 @@ def test_too_little_memory_for_a_silent_joiners_samples_ends_the_run_with_the_re
     first.ends_with(1, "batch has grown to 8 samples")
     assert re.search("goes on without pc1 .* silent", first.output)
     assert [file.name[:7] for file in first.folder.glob("*.pt")] == ["rescued"]
+
+
+LOADS = """
+import os, sys, time, torch, torch.distributed as dist
+from thinwire.methods import _jumps
+
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+torch.manual_seed(0)
+net = torch.nn.Linear(16, 16, bias=False)
+model = torch.nn.parallel.DistributedDataParallel(net)
+optimizer = torch.optim.SGD(model.parameters(), 1e-4)
+if rank == 1:  # whose weights the others are about to get
+    _jumps.collectives.broadcast = lambda *_, **__: os._exit(9)
+for step in range(80):
+    if step == 20 and rank:
+        net.weight.data.fill_(rank)
+    time.sleep(0.01)
+    optimizer.zero_grad()
+    model(torch.randn(4, 16)).mean().backward()
+    optimizer.step()
+dist.destroy_process_group()
+print("weights", round(net.weight.min().item(), 1), round(net.weight.max().item(), 1))
+"""
+
+
+def test_the_survivors_agree_on_loaded_weights_although_their_sender_is_lost(pc):
+    options = "--method", "continuous:pace=equal", "--parts", "equal"
+    first, _, survivor = start(pc, LOADS, *options, "train.py", hosts=3)
+    first.ends_with(0, "weights 2.0 2.0")
+    survivor.ends_with(0, "weights 2.0 2.0")
+    assert "All of them go on from those of rank 2" in first.output
