@@ -319,8 +319,7 @@ class Balancer:
         self._plan_next(reports, timings, has_changed=self._sizes != before)
 
     def _lacks_weights(self) -> bool:
-        is_linear = isinstance(self.meetings.optimizer, torch.optim.SGD)
-        return is_linear and bool(self._sizes) and self.loss.kind is None
+        return _is_linear(self.meetings.optimizer) and bool(self._sizes) and self.loss.kind is None
 
     def _use_fixed(self, reports: Sequence[Report], is_new: bool) -> None:
         assert self._fixed is not None
@@ -430,13 +429,17 @@ class Balancer:
     def _weigh_updates(self) -> None:
         """A summed loss makes a larger batch's update larger under SGD, and under nothing else."""
         for loop in self.hook.loops:
-            is_linear = isinstance(loop.optimizer, torch.optim.SGD)
-            is_weighted = self.loss.kind == "mean" or not is_linear
+            is_weighted = self.loss.kind == "mean" or not _is_linear(loop.optimizer)
             loop.body.weigh_updates(self._sizes if is_weighted else (), loop.worker.steps + 1)
 
     def _keep_equal(self, obstacle: Obstacle) -> None:
         self.division.keep_batches_equal(obstacle)
         self._weigh_updates()
+
+
+def _is_linear(optimizer: object) -> bool:
+    """Whether its update grows with the gradient."""
+    return isinstance(optimizer, torch.optim.SGD)
 
 
 def _first_doubt(reports: Sequence[Report]) -> Obstacle | None:
