@@ -33,15 +33,8 @@ from thinwire.hosts._files.sending import ANSWER, announcement, hand_out
 from thinwire.hosts._meeting.lobby import Lobby
 from thinwire.hosts._meeting.ports import rank_ports
 from thinwire.hosts._messages import Again, Hello, Note, Ready, Start
-from thinwire.hosts._ranks.ranks import (
-    DEFAULTS,
-    Placement,
-    Ranks,
-    check_processes,
-    lasting,
-    readiness,
-    seed_in,
-)
+from thinwire.hosts._ranks.placement import DEFAULTS, Placement, lasting
+from thinwire.hosts._ranks.ranks import Ranks, check_processes, readiness, seed_in
 from thinwire.hosts._ranks.tunnel import LOOPBACK, loopback_address, relay
 from thinwire.hosts._ranks.watch import (
     TRUST,

@@ -25,7 +25,8 @@ from thinwire.hosts._meeting.entering import connect as connect
 from thinwire.hosts._meeting.ports import open_listener, rank_ports, span
 from thinwire.hosts._meeting.staying import pair, stay
 from thinwire.hosts._messages import Ready, Start
-from thinwire.hosts._ranks.ranks import Placement, Ranks, check_processes, lasting, readiness
+from thinwire.hosts._ranks.placement import Placement, lasting
+from thinwire.hosts._ranks.ranks import Ranks, check_processes, readiness
 from thinwire.hosts._ranks.tunnel import Tunnel
 from thinwire.hosts._ranks.watch import (
     TRUST,

@@ -17,7 +17,7 @@ from thinwire.hosts._files.leftovers import leftovers_in, set_aside
 from thinwire.hosts._files.receiving import ChangedError, Receiver
 from thinwire.hosts._meeting.routes import fastest_first, measure_routes
 from thinwire.hosts._messages import Done, File, Help, Offer, Ready, Start
-from thinwire.hosts._ranks.ranks import lasting
+from thinwire.hosts._ranks.placement import lasting
 from thinwire.wire._invitations.invitation import Invitation
 from thinwire.wire._invitations.invited import Purpose, WrongHostError, find_host
 

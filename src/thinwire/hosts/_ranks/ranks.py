@@ -1,4 +1,4 @@
-"""The ranks of one host: how many, with which variables, and how they end."""
+"""The ranks of one host: how many, and how they end."""
 
 from __future__ import annotations
 
@@ -8,13 +8,10 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from pathlib import Path
+from collections.abc import Callable
 from typing import Self
 
 from thinwire._base import log
-from thinwire._base.cores import num_cores
 from thinwire._base.interrupts import handling
 from thinwire._base.printing import say
 from thinwire._base.system.processes import ProcessTree
@@ -23,24 +20,14 @@ from thinwire._base.system.signals import CAN_INTERRUPT, ENDINGS, describe_exit
 from thinwire.errors import InputError
 from thinwire.hosts._cards import card_names
 from thinwire.hosts._channel import EndedError, StoppedError
-from thinwire.hosts._messages import MAX_PROCESSES, Ready, Start
-from thinwire.hosts._ranks.tunnel import LOOPBACK
+from thinwire.hosts._messages import MAX_PROCESSES, Ready
+from thinwire.hosts._ranks.placement import Placement, ranks_of
 from thinwire.run._unedited._disk import full_disk
 from thinwire.run._unedited._mailbox import TIME_TO_SAVE, Failure, Mailbox
 from thinwire.run._unedited.restart import clean_run_folder
 from thinwire.wire._address import host_id
-from thinwire.wire._place import TLS
-from thinwire.wire.keys import TOKEN, TOKEN_FILE, Keys
 
 RANK = (sys.executable, "-m", "thinwire", "run")
-
-DEFAULTS = {
-    "PYTHONUNBUFFERED": "1",
-    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1",
-    # The store warns whenever reverse DNS fails, and prints a C++ trace when the first host leaves.
-    "TORCH_CPP_LOG_LEVEL": "ERROR",
-}
-"""The ranks' variables, unless the user has set them."""
 
 _SAVING = 600.0
 """Seconds that rank 0 gets to save its weights, when its script can't or doesn't."""
@@ -90,96 +77,9 @@ def reads_utf8() -> bool:
     return codecs.lookup(locale.getpreferredencoding(False)).name == "utf-8"
 
 
-def python_path(folders: Sequence[str]) -> dict[str, str]:
-    """The variable that puts these folders on the path of a child Python."""
-    entries = filter(None, [*folders, os.environ.get("PYTHONPATH")])
-    return {"PYTHONPATH": os.pathsep.join(entries)} if folders else {}
-
-
 def memory_hint(code: int) -> str:
     """What to add to the description of an exit code, if it is that of SIGKILL."""
     return ", as happens when the memory runs out" if code == -9 else ""
-
-
-def lasting(silence: float) -> float:
-    """The seconds for which connections must outlast a silence.
-
-    TCP doubles its pauses between attempts, so it may notice only after twice the time that a link
-    is back. The launchers decide when a run ends.
-    """
-    return 2 * silence + 30
-
-
-@dataclass(frozen=True, kw_only=True)
-class Placement:
-    """What the ranks of this host are started with.
-
-    Args:
-        start: the hosts of the run, and which of them this one is.
-        command: the program and its arguments, after the options of `thinwire run`.
-        folder: where the ranks run.
-        keys: the invitation's secret.
-        store_port: the port of loopback that leads to torch's store.
-        address: this host's address on the way to the others, or an interface that the user named.
-        ports: where the ranks listen; None leaves that to the system.
-        first_address: the address at which a joiner has reached the first host.
-        listen: where the ranks listen in place of `address`, if joiners come by several networks.
-        import_folders: further folders for Python's path.
-    """
-
-    start: Start
-    command: Sequence[str]
-    folder: Path
-    keys: Keys
-    store_port: int
-    address: str
-    ports: range | None
-    first_address: str = ""
-    listen: str = ""
-    import_folders: Sequence[str] = ()
-
-    def variables(self, local_rank: int) -> dict[str, str]:
-        """The whole environment of a rank."""
-        start, run = self.start, self.keys.sign("run")[:16]
-        processes, size = start.processes[start.host], sum(start.processes)
-        rank = _ranks_of(start, start.host)[local_rank]
-        defaults, hosts = dict(DEFAULTS), zip(start.machines, start.processes, strict=True)
-        sharing = sum(count for machine, count in hosts if machine == start.machines[start.host])
-        if sharing > 1:
-            defaults["OMP_NUM_THREADS"] = str(max(1, num_cores() // sharing))
-        own = {
-            "RANK": rank,
-            "LOCAL_RANK": local_rank,
-            "WORLD_SIZE": size,
-            "LOCAL_WORLD_SIZE": processes,
-            "GROUP_RANK": start.host,
-            "GROUP_WORLD_SIZE": len(start.processes),
-            "ROLE_NAME": "default",
-            "ROLE_RANK": rank,
-            "ROLE_WORLD_SIZE": size,
-            "MASTER_ADDR": LOOPBACK,
-            "MASTER_PORT": self.store_port,
-            "TORCHELASTIC_RUN_ID": run,
-            "TORCHELASTIC_RESTART_COUNT": 0,
-            "TORCHELASTIC_MAX_RESTARTS": 0,
-            "TORCHELASTIC_USE_AGENT_STORE": True,
-            TOKEN: self.keys.sign("ranks"),
-            TLS: "1" if start.tls else "",
-            "PYTHONHASHSEED": start.hash_seed,
-            "THINWIRE_SEED": start.seed,
-            "THINWIRE_HOSTS": 1,
-            "THINWIRE_STORE": f"{LOOPBACK}:{self.store_port}",
-            "THINWIRE_HOST_ID": f"{run}/{start.host}",
-            "THINWIRE_HOST_NAME": start.names[start.host],
-            "THINWIRE_INTERFACE": self.address,
-            "THINWIRE_FIRST_ADDRESS": self.first_address,
-            "THINWIRE_LISTEN": self.listen,
-            "THINWIRE_PORTS": f"{self.ports[0]}-{self.ports[-1]}" if self.ports else "",
-            "THINWIRE_SILENCE": lasting(start.silence),
-            **python_path(self.import_folders),
-        }
-        inherited = {name: value for name, value in os.environ.items() if name != TOKEN_FILE}
-        return {name: str(value) for name, value in (defaults | inherited | own).items()}
 
 
 class Ranks:
@@ -192,7 +92,7 @@ class Ranks:
     def __init__(self, placement: Placement):
         self._placement = placement
         self._trees: list[ProcessTree] = []
-        self._numbers = _ranks_of(placement.start, placement.start.host)
+        self._numbers = ranks_of(placement.start, placement.start.host)
         self._is_stopped = False
 
     def __enter__(self) -> Self:
@@ -304,7 +204,7 @@ class Ranks:
     def go_on_without(self, host: int, error: EndedError) -> None:
         """Have the ranks go on without those of a lost joiner."""
         start = self._placement.start
-        ranks = list(_ranks_of(start, host))
+        ranks = list(ranks_of(start, host))
         self.mailbox.lost(host).write([start.names[host], ranks, str(error), error.needs_lost_rank])
 
     def finish_alone(self) -> bool:
@@ -332,7 +232,3 @@ class Ranks:
                 disk = full_disk([self._placement.folder])
                 return Failure(f"{text}. {disk}" if disk else text, code if 0 < code < 126 else 1)
         return None
-
-
-def _ranks_of(start: Start, host: int) -> range:
-    return range(sum(start.processes[:host]), sum(start.processes[: host + 1]))

@@ -25,7 +25,8 @@ from thinwire.errors import RendezvousError, ThinwireError
 from thinwire.hosts._channel import Channel, EndedError, LeftError, LostError
 from thinwire.hosts._meeting.entering import Entrance, GoneError, connect
 from thinwire.hosts._messages import Done, Help, Offer, Ready
-from thinwire.hosts._ranks.ranks import memory_hint, python_path, reads_utf8
+from thinwire.hosts._ranks.placement import python_path
+from thinwire.hosts._ranks.ranks import memory_hint, reads_utf8
 from thinwire.hosts._ranks.watch import telling
 from thinwire.hosts._share.helper import (
     ASSIGNMENT,
