@@ -10,13 +10,17 @@ training goes on.
 from __future__ import annotations
 
 import contextlib
+import os
 import sys
 from collections.abc import Callable
 from typing import Any, ParamSpec, TypeVar
 
 from thinwire._base import log
 
-__all__ = ["LastingStream", "Observer", "tell"]
+__all__ = ["LastingStream", "Observer", "explain", "is_verbose", "tell"]
+
+VERBOSE = "THINWIRE_VERBOSE"
+"""`--verbose` sets this variable, which the ranks and their children inherit."""
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -26,6 +30,20 @@ def tell(text: str) -> None:
     """Print a line on the error stream, or nothing where there is none any more."""
     log.said(text)
     LastingStream().write(f"thinwire: {text}\n")
+
+
+def explain(text: str) -> None:
+    """As `tell`, for what a user doesn't need to see. The line goes to the log, and is printed
+    only with `--verbose`."""
+    if is_verbose():
+        tell(text)
+    else:
+        log.said(text)
+
+
+def is_verbose() -> bool:
+    """Whether this host's command has `--verbose`."""
+    return os.environ.get(VERBOSE, "0") not in ("", "0")
 
 
 class Observer:
