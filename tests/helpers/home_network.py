@@ -1,14 +1,38 @@
-"""Two hosts in network namespaces with no route out: one in a home network, one behind NAT."""
+"""Hosts in network namespaces with no route out: in a home network, and behind NAT."""
 
 import os
 import shutil
 import subprocess
+import sys
 
 OUTSIDE, ROUTER, INSIDE = "192.168.77.10", "192.168.77.20", "172.20.0.2"
 
+PROXY = """
+import asyncio, contextlib, sys
 
-def is_possible() -> bool:
-    tools = all(map(shutil.which, ("ip", "tc", "nft", "unshare")))
+async def copy(reader, writer):
+    with contextlib.suppress(OSError):
+        while piece := await reader.read(1 << 16):
+            writer.write(piece)
+            await writer.drain()
+    writer.close()
+
+async def carry(reader, writer):
+    inner_reader, inner_writer = await asyncio.open_connection("172.21.0.2", 29600)
+    await asyncio.gather(copy(reader, inner_writer), copy(inner_reader, writer))
+
+async def main():
+    server = await asyncio.start_server(carry, sys.argv[1], int(sys.argv[2]))
+    print(flush=True)
+    await server.serve_forever()
+
+asyncio.run(main())
+"""
+"""Maps a port as Docker's proxy and ssh do, which needs no nft."""
+
+
+def is_possible(with_nft=True) -> bool:
+    tools = all(map(shutil.which, ("ip", "tc", "unshare", *["nft"] * with_nft)))
     return tools and subprocess.run(["unshare", "-n", "true"], capture_output=True).returncode == 0
 
 
@@ -79,3 +103,45 @@ class HomeNetwork:
     def carry(self, packets: bool):
         """Whether the router passes packets on. If not, they vanish without a word."""
         self._run("router", f"echo {int(packets)} > /proc/sys/net/ipv4/ip_forward")
+
+
+class MappedPort(HomeNetwork):
+    """Three hosts as at a provider of GPUs. Every call vanishes, but for one to the router's
+    `port`, which leads to the first host's default port. `hosts` start a command on each."""
+
+    port = 40022
+
+    def __init__(self, rate="100mbit"):
+        self._names = {role: f"pcs{os.getpid()}{role}" for role in ("router", "h0", "h1", "h2")}
+        self.hosts = [self._prefix(f"h{number}") for number in range(3)]
+        self._rate = rate
+        self._proxy = None
+
+    def _build(self):
+        for name in self._names.values():
+            subprocess.run(["ip", "netns", "add", name], check=True)
+        shaped = f"root tbf rate {self._rate} burst 32768 latency 50ms"
+        for number in range(3):
+            role, net = f"h{number}", f"172.21.{number}"
+            self._run(
+                "router",
+                f"""ip link add {role} type veth peer name eth0 netns {self._names[role]}
+                ip addr add {net}.1/24 dev {role}; ip link set {role} up
+                tc qdisc add dev {role} {shaped}""",
+            )
+            self._run(
+                role,
+                f"""ip addr add {net}.2/24 dev eth0; ip link set eth0 up; ip link set lo up
+                ip route add default via {net}.1; tc qdisc add dev eth0 {shaped}""",
+            )
+        self._run("router", f"echo 0 > /proc/sys/net/ipv4/ip_forward; ip addr add {ROUTER} dev lo")
+        self._run("router", "ip link set lo up")
+        command = [*self._prefix("router"), sys.executable, "-c", PROXY, ROUTER, str(self.port)]
+        self._proxy = subprocess.Popen(command, stdout=subprocess.PIPE)
+        self._proxy.stdout.readline()
+
+    def __exit__(self, *_):
+        if self._proxy is not None:
+            self._proxy.kill()
+            self._proxy.communicate()
+        super().__exit__()

@@ -12,7 +12,8 @@ import pytest
 from pcs import ENGINE, survivors, with_word
 
 from thinwire.errors import InputError
-from thinwire.hosts._share.command import outside_command, python_command, without_python
+from thinwire.hosts._share.command import outside_command, python_command
+from thinwire.run.program import without_python
 
 TRAINING = """
 import os, sys

@@ -18,7 +18,7 @@ from thinwire._base.cores import num_cores
 from thinwire.cli.main import app
 from thinwire.errors import InputError
 from thinwire.hosts import _cards
-from thinwire.hosts._meeting.ports import describe_ports, rank_ports
+from thinwire.hosts._meeting.ports import describe_port, rank_ports
 from thinwire.hosts._ranks import ranks as _ranks
 from thinwire.serve.address import Address
 from thinwire.serve.invitation import Invitation
@@ -60,12 +60,12 @@ def test_three_hosts_start_their_ranks_with_torchruns_variables(pc):
     a.write({"t.py": RANK, "book.txt": "words"})
     c.write({"mine.py": RANK})
     invitation = a.host("--processes", 2, "t.py", a.folder / "book.txt", "--hosts", "-m", hosts=3)
-    b.start("join", invitation, "--name", "b", answer="y\n")
+    b.start("join", invitation, "--name", "b", "--verbose", answer="y\n")
     b.wait_for("waiting for 1 more machine")
     c.start("join", invitation, "--name", "b", "--processes", 2, "mine.py", "--yes")
     for machine in (a, b, c):
         machine.ends_with(0, "1 rank on b (CPU), 2 ranks on b-2 (CPU)")
-        assert machine.output.count("trusts the others with running code") == 1
+        assert machine.output.count("trusts the others with running code") == (machine is b)
         assert "not encrypted" not in machine.output
     folders = [a.folder, a.folder, b.received, c.folder, c.folder]
     ranks = [json.loads((folder / f"rank{n}").read_text()) for n, folder in enumerate(folders)]
@@ -309,11 +309,14 @@ def test_a_host_starts_one_rank_for_each_card(monkeypatch, cards, asked, ranks):
     assert (ready.processes, ready.devices) == (ranks, "T4" if cards else "CPU")
 
 
-def test_the_named_ports_are_the_launchers_and_one_for_each_rank(monkeypatch):
-    invitation = Invitation.to(Address("10.0.0.1", 29600), make_keys())
-    assert describe_ports(invitation, rank_ports(29600, 2)).endswith("TCP ports 29600-29602")
+def test_the_named_port_is_the_launchers_and_the_ranks_take_the_next(monkeypatch):
+    listen = Address("10.0.0.1", 29600)
+    assert describe_port(Invitation.to(listen, make_keys()), 29600).endswith("TCP port 29600")
+    mapped = Invitation.parse(str(Invitation.to(listen, make_keys(), ["[::2]:40022"])))
+    assert describe_port(mapped, 29600).startswith("the others call [::2]:40022, which must lead")
+    assert rank_ports(29600, 2) == range(29601, 29603)
     monkeypatch.setenv("THINWIRE_PORTS", "5000-5003")
-    assert describe_ports(invitation, rank_ports(29600, 2)).endswith("ports 29600 and 5000-5003")
+    assert rank_ports(29600, 2) == range(5000, 5004)
 
 
 @pytest.mark.parametrize(
@@ -322,7 +325,9 @@ def test_the_named_ports_are_the_launchers_and_one_for_each_rank(monkeypatch):
         ("run --hosts 2 --seed 1 t.py", "--seed has no effect with --hosts"),
         ("run --hosts 2 absent.py", "absent.py"),
         ("run --hosts 2 --processes 99 t.py", "at most 16"),
-        ("run --hosts 2 --address pc:80 t.py", "give no port"),
+        ("run --hosts 2 --address pc:0 t.py", "can't be 0"),
+        ("share --address pc:port t.py", "write HOST or HOST:PORT"),
+        ("run --hosts 2 --listen 127.0.0.1:0 --address a:80 --address b:81 t.py", "has only one"),
         ("run --hosts 2 --send t.py --no-send t.py", "--send has no effect"),
         ("run --send t.py t.py", "--send has no effect without --hosts"),
         ("join {run} --keys k", "--keys has no effect"),

@@ -213,7 +213,7 @@ def test_the_two_commands_end_with_a_model_and_a_report(pc, frameworks, kind):
 @needs_namespaces
 @pytest.mark.parametrize("behind_nat", ["joiner", "first"])
 @pytest.mark.support("Machines and networks", "`run --hosts` with NAT and a firewall", "works")
-def test_the_named_ports_are_enough_behind_nat_and_a_cut_link_may_return(pc, behind_nat):
+def test_the_named_port_is_enough_behind_nat_and_a_cut_link_may_return(pc, behind_nat):
     with home_network.HomeNetwork() as network:
         outside = pc("outside", torch=True, prefix=network.outside)
         inside = pc("inside", torch=True, prefix=network.inside)
@@ -223,8 +223,8 @@ def test_the_named_ports_are_enough_behind_nat_and_a_cut_link_may_return(pc, beh
         invitation = a.host(
             *options, "--method", "ssgd", "t.py", "data/target.txt", "pause", listen=None
         )
-        assert "must let in TCP ports 29600-29601\n" in a.output
-        (network.firewall if a is outside else network.forward)("29600-29601")
+        assert "must let in TCP port 29600\n" in a.output
+        (network.firewall if a is outside else network.forward)("29600")
         b.join(invitation).wait_for("paused")
         a.wait_for("paused")
         network.carry(behind_nat == "first")

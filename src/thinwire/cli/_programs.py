@@ -10,6 +10,10 @@ import typer
 from typer.core import TyperCommand
 
 from thinwire.errors import InputError
+from thinwire.wire._invitations.address import DEFAULT_PORT, parse_outer
+
+OWN_WORDS = "thinwire.own_words"
+"""The key in click's `meta` of the words between the verb and the program."""
 
 _ON_HOSTS = (
     "For a DDP script on two PCs, write thinwire run --hosts 2 SCRIPT, which prints the command "
@@ -21,12 +25,30 @@ _OF_TORCHRUN = dict.fromkeys(_PLACING.split(), _ON_HOSTS) | dict.fromkeys(
     ["nproc-per-node", "standalone"], _ON_ONE
 )
 
+
+def _checked_addresses(texts: list[str] | None) -> list[str]:
+    """A slip is refused at once, and not when the invitation is made."""
+    for text in texts or ():
+        parse_outer([text], DEFAULT_PORT)
+    return list(texts or ())
+
+
 AddressOption = Annotated[
     list[str],
     typer.Option(
-        metavar="HOST",
-        help="The address or name for the invitation, if the others reach this PC through "
-        "forwarded ports. Default: this PC's addresses.",
+        callback=_checked_addresses,
+        metavar="HOST[:PORT]",
+        help="The address for the invitation, if the others reach this PC through a forwarded or "
+        "mapped port, as on a rented GPU. Default: this PC's addresses.",
+    ),
+]
+
+VerboseOption = Annotated[
+    bool,
+    typer.Option(
+        "--verbose",
+        help="For a script's ranks, also print what thinwire does on this machine, and why. The "
+        "log always has these lines.",
     ),
 ]
 
@@ -48,6 +70,7 @@ class RunCommand(TyperCommand):
         given = any(a in ("--cluster", "-c") or a.startswith("--cluster=") for a in args)
         ctx.allow_interspersed_args = not given
         if (start := self._program_at(ctx, args)) is not None:
+            ctx.meta[OWN_WORDS] = args[:start]
             args = [*args[:start], "--", *args[start:]]
         try:
             return super().parse_args(ctx, args)
@@ -71,8 +94,10 @@ class RunCommand(TyperCommand):
 
 def is_program(word: str) -> bool:
     """Whether a word begins a program, and is not a cluster."""
-    from thinwire.run.program import Program
+    from thinwire.run.program import PYTHON, Program
 
-    if word == "-m" or word.endswith((".py", ".ipynb")) or Program(target=word).tool is not None:
+    if word == "-m" or word.endswith((".py", ".ipynb", ".sh")) or word in ("sh", "bash"):
+        return True
+    if PYTHON.fullmatch(Path(word).name) or Program(target=word).tool is not None:
         return True
     return Path(word).is_file() and Path(word).read_bytes().startswith(b"#!")

@@ -12,7 +12,7 @@ from thinwire._base.collecting import long_lived
 from thinwire._base.printing import say
 from thinwire.cli._programs import AddressOption, PairOption
 from thinwire.errors import InputError
-from thinwire.wire._invitations.address import DEFAULT_PORT, Address, parse_host
+from thinwire.wire._invitations.address import DEFAULT_PORT, Address
 
 
 @long_lived()
@@ -145,7 +145,7 @@ def share(
         devices=() if devices is None else read_devices(devices),
         send=None if no_send else send,
         listen=Address.parse(listen) if listen else None,
-        addresses=[parse_host(text) for text in address],
+        addresses=address,
         interface=interface,
         pair=pair,
     )

@@ -11,10 +11,10 @@ import click
 import typer
 from click.core import ParameterSource
 
-from thinwire._base.observing import tell
+from thinwire._base.observing import VERBOSE, tell
 from thinwire._base.system.shell import command_line
 from thinwire.cli._arguments import refuse_others
-from thinwire.cli._programs import AddressOption, PairOption, is_program
+from thinwire.cli._programs import OWN_WORDS, AddressOption, PairOption, VerboseOption, is_program
 from thinwire.cli.everyday import (
     ConfigOption,
     DataOption,
@@ -24,7 +24,7 @@ from thinwire.cli.everyday import (
 )
 from thinwire.cli.simulating import simulate_script
 from thinwire.errors import InputError
-from thinwire.wire._invitations.address import DEFAULT_PORT, Address, parse_host
+from thinwire.wire._invitations.address import DEFAULT_PORT, Address
 
 _SPLIT = typer.Option(
     "--split",
@@ -40,7 +40,8 @@ def run(
         typer.Argument(
             metavar="CLUSTER | SCRIPT [ARGS]...",
             help="To train a task, give the cluster as a preset or a TOML file. To train a script, "
-            "give --method and then the script, or -m and a module.",
+            "give it as you would to python or torchrun: a file, -m and a module, or a command "
+            "such as trl.",
         ),
     ] = None,
     hosts: Annotated[
@@ -124,6 +125,7 @@ def run(
         bool,
         typer.Option("--quiet", help="With a script, leave out thinwire's lines of progress."),
     ] = False,
+    verbose: VerboseOption = False,
     send: Annotated[
         list[str],
         typer.Option(
@@ -141,8 +143,7 @@ def run(
         str | None,
         typer.Option(
             metavar="HOST[:PORT]",
-            help="With --hosts, where to listen. The ranks take the next ports. Default: "
-            f"0.0.0.0:{DEFAULT_PORT}.",
+            help=f"With --hosts, where to listen. Default: 0.0.0.0:{DEFAULT_PORT}.",
         ),
     ] = None,
     address: AddressOption = [],  # noqa: B006 - typer reads the default
@@ -182,6 +183,8 @@ def run(
 
         thinwire run --hosts 2 --parts 3:1 train.py book.txt
 
+        thinwire run --hosts 2 python -m lab.train
+
         thinwire run --hosts 2 trl sft --config sft.yaml
 
         thinwire run --hosts 2 --split train.py book.txt
@@ -206,6 +209,13 @@ def run(
         return simulate_script(what or [], cluster, workers, link_model, deadline, seed, out)
     if split and context.get_parameter_source("method") is ParameterSource.COMMANDLINE:
         raise _both(method)
+    if verbose:
+        os.environ[VERBOSE] = "1"
+    if what and (hosts is not None or is_program(what[0])):
+        from thinwire.run.program import program_words
+
+        options = context.meta.get(OWN_WORDS) or ["--hosts", "2"]
+        what = program_words(what, f"thinwire run {command_line(options)}")
     if hosts is None and processes and what and is_program(what[0]) and "RANK" not in os.environ:
         context.params["hosts"] = hosts = 1
     if hosts is not None:
@@ -247,7 +257,7 @@ _FOR_ALL_RANKS = ("quiet", "split")
 
 def _run_on_hosts(context: typer.Context, words: list[str]) -> int:
     given = context.params
-    allowed = ("what", "hosts", "method", "parts", "processes", "out", "interface")
+    allowed = ("what", "hosts", "method", "parts", "processes", "out", "interface", "verbose")
     where = "with --hosts or a script. If it is the script's option, put it after the script"
     refuse_others(context, (*allowed, *_HOSTS_ONLY, *_FOR_ALL_RANKS), where)
     if not words:
@@ -268,7 +278,7 @@ def _run_on_hosts(context: typer.Context, words: list[str]) -> int:
         processes=given["processes"] or None,
         send=None if given["no_send"] else given["send"],
         listen=Address.parse(given["listen"]) if given["listen"] else None,
-        addresses=[parse_host(text) for text in given["address"]],
+        addresses=given["address"],
         interface=given["interface"] or None,
         silence=given["silence"],
         require_all=given["require_all"],
@@ -295,7 +305,7 @@ def _run_program(
             f"and thinwire simulate office {script} on a virtual cluster. To give it a method, put "
             f"that first: thinwire run --hosts 2 --method auto {script}"
         )
-    allowed = ("what", "method", "parts", "interface", "out", *_FOR_ALL_RANKS)
+    allowed = ("what", "method", "parts", "interface", "out", "verbose", *_FOR_ALL_RANKS)
     refuse_others(context, allowed, "with a script, which torchrun starts")
     if interface:
         os.environ["THINWIRE_INTERFACE"] = interface

@@ -13,11 +13,13 @@ from click.core import ParameterSource
 from typer.core import TyperCommand
 
 from thinwire._base.installing import refuse_old_torch
+from thinwire._base.observing import VERBOSE
 from thinwire.cli._arguments import refuse_others
+from thinwire.cli._programs import AddressOption, VerboseOption
 from thinwire.cli.everyday import ConfigOption, DataOption, SetOption, TaskOption, given_settings
 from thinwire.errors import InputError, nearest
 from thinwire.units import parse_size
-from thinwire.wire._invitations.address import DEFAULT_PORT, Address, parse_addresses, parse_host
+from thinwire.wire._invitations.address import DEFAULT_PORT, Address, parse_addresses
 from thinwire.wire._invitations.invitation import Invitation, Kind, is_invitation
 from thinwire.wire.keys import TOKEN, TOKEN_FILE
 
@@ -25,9 +27,9 @@ __all__ = ["add_to"]
 
 _DEVICES = "cpu, cuda, cuda:1, xpu or mps. A script may take 'all'. Default: the first accelerator."
 _FOR_TASKS = ("task", "data", "seed", "shards", "shard")
-_BEFORE_SCRIPT = ("yes", "stay", "processes", "send", "no_send", "address")
+_BEFORE_SCRIPT = ("yes", "stay", "processes", "send", "no_send", "address", "verbose")
 """Options that are the verb's only before the script, since a script may have the same."""
-_FOR_RUNS = ("address", "script", "yes", "name", "stay")
+_FOR_RUNS = ("address", "script", "yes", "name", "stay", "verbose")
 _RUNS = {Kind.RUN: ("run --hosts", "processes"), Kind.SHARE: ("share", "device", "patience")}
 """The command that prints an invitation of this kind, and the further options of its joiners."""
 _GIVEN = ParameterSource.COMMANDLINE
@@ -175,14 +177,7 @@ def serve(
             f"Default: 127.0.0.1:{DEFAULT_PORT}.",
         ),
     ] = None,
-    address: Annotated[
-        list[str],
-        typer.Option(
-            metavar="HOST",
-            help="The address or name for the invitation, such as a router's that forwards the "
-            "port. Default: this machine's addresses.",
-        ),
-    ] = [],  # noqa: B006 - typer reads the default
+    address: AddressOption = [],  # noqa: B006 - typer reads the default
     send: Annotated[
         list[str],
         typer.Option(
@@ -286,7 +281,7 @@ def serve(
         files = Handout(script, None if no_send else send, out)
     request = launch.Serving(
         script=script or (), settings=settings, page=shown, data=data, out=out, keys=keys,
-        device=device, invites=invites, addresses=list(map(parse_host, address)), files=files,
+        device=device, invites=invites, addresses=address, files=files,
     )  # fmt: skip
     if script:
         launch.serve_script(request, method, given_settings(set_, config), steps)
@@ -391,6 +386,7 @@ def join(
             "Once the PCs are paired, this needs no invitation.",
         ),
     ] = False,
+    verbose: VerboseOption = False,
 ) -> None:
     """Join a `thinwire share`, `run --hosts` or `serve` on another machine.
 
@@ -407,6 +403,8 @@ def join(
     time, and so may a worker of `serve`. The options --keys, --task, --method, --data, --own-data
     and --hold are for such a worker.
     """
+    if verbose:
+        os.environ[VERBOSE] = "1"
     has_token = keys is not None or TOKEN in os.environ or TOKEN_FILE in os.environ
     invitation = Invitation.parse(address) if is_invitation(address, has_token) else None
     if not address and not stay:

@@ -8,6 +8,7 @@ from types import ModuleType
 
 import torch
 
+from thinwire._base.compiled import note_compiled
 from thinwire._base.compiling import load_kernels
 
 _ROUNDS = "thinwire.compress._numba_rounds"
@@ -28,9 +29,10 @@ def round_kernels(x: torch.Tensor, least: int) -> ModuleType | None:
 
 
 def load_all() -> None:
-    """Load both modules. The Makefile calls it, so that the first run needn't compile."""
+    """Load both modules. The Makefile and the launchers call it, so that no rank compiles."""
+    load_kernels(_ROUNDS)  # first, since the default method needs only these
     kernels()
-    load_kernels(_ROUNDS)
+    note_compiled()
 
 
 def has_round_kernels() -> bool:

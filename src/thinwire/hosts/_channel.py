@@ -84,6 +84,7 @@ class Channel:
 
     Attributes:
         heard: when the last bytes came, on `time.monotonic`.
+        has_ended: whether this side has given the other one up.
     """
 
     def __init__(self, sock: ssl.SSLSocket, peer: str, patience: float):
@@ -91,6 +92,7 @@ class Channel:
         self.socket, self.peer, self.patience = sock, peer, patience
         self.local_address: str = sock.getsockname()[0]
         self.heard = time.monotonic()
+        self.has_ended = False
         self._received = bytearray()
 
     @property
@@ -183,6 +185,7 @@ class Channel:
 
     def end(self, reason: str, **details: Any) -> None:
         """Tell the other side why this one gives up, if it is still there. See `End`."""
+        self.has_ended = True
         self.patience = min(self.patience, 1.0)
         with contextlib.suppress(EndedError):
             self.send(End(reason=reason, **details))

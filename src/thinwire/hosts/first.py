@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 
 from thinwire._base import log
+from thinwire._base.observing import explain
 from thinwire._base.parts import parse_rank_parts
 from thinwire._base.printing import say
 from thinwire._base.system.awake import staying_awake
@@ -29,12 +30,14 @@ from thinwire.hosts._files.bundle import Bundle, make_bundle
 from thinwire.hosts._files.leftovers import removed_here
 from thinwire.hosts._files.listing import counted, some
 from thinwire.hosts._files.named import state_named_by
-from thinwire.hosts._files.sending import ANSWER, announcement, hand_out
+from thinwire.hosts._files.sending import ANSWER, announcement, hand_out, host_name
 from thinwire.hosts._meeting.lobby import Lobby
 from thinwire.hosts._meeting.ports import rank_ports
 from thinwire.hosts._messages import Again, Hello, Note, Ready, Start
+from thinwire.hosts._ranks.kernels import compiling_ahead
 from thinwire.hosts._ranks.placement import DEFAULTS, Placement, lasting
 from thinwire.hosts._ranks.ranks import Ranks, check_processes, readiness, seed_in
+from thinwire.hosts._ranks.relaying import open_relay
 from thinwire.hosts._ranks.tunnel import LOOPBACK, loopback_address, relay
 from thinwire.hosts._ranks.watch import (
     TRUST,
@@ -115,6 +118,7 @@ def host_run(request: Hosting) -> None:
     log.start("run", code_version(), say)
     with contextlib.ExitStack() as stack:
         stack.enter_context(staying_awake())
+        stack.enter_context(compiling_ahead())
         listen = request.listen if request.hosts > 1 else Address("127.0.0.1", 0)
         lobby = Lobby(Kind.RUN, listen, request.addresses, request.interface, request.pair)
         stack.callback(lobby.close)
@@ -125,7 +129,8 @@ def host_run(request: Hosting) -> None:
         )
         with telling(joiners.channels, lobby.name, is_first=True):
             if request.hosts > 1:
-                say("\n".join(_directions(request, bundle, lobby, ports)))
+                explain(TRUST)
+                say("\n".join(_directions(request, bundle, lobby)))
                 lobby.open(joiners)
             store = _open_store()  # imports torch, while the invitation travels
             joiners.store_port = store.port
@@ -143,6 +148,7 @@ def host_run(request: Hosting) -> None:
                 store_port=store.port,
                 address=lobby.only or _own_address(channels),
                 ports=ports,
+                relay=lobby.from_here,
                 listen=lobby.address.host * (len({c.local_address for c in channels}) > 1),
             )
             ranks = stack.enter_context(Ranks(placement))
@@ -204,14 +210,13 @@ def _own_address(channels: Sequence[Channel]) -> str:
     return min(addresses, key=is_loopback, default="127.0.0.1")
 
 
-def _directions(request: Hosting, bundle: Bundle, lobby: Lobby, ports: range | None) -> list[str]:
+def _directions(request: Hosting, bundle: Bundle, lobby: Lobby) -> list[str]:
     others = counted(request.hosts - 1, "more machine")
     headline = f"waiting for {others}. On {'it' if request.hosts == 2 else 'each'}, run:"
     return [
         *announcement(bundle, "each machine that joins"),
-        TRUST,
         *([] if request.tls else [UNENCRYPTED]),
-        *lobby.directions(headline, request.send is not None, ports),
+        *lobby.directions(headline, request.send is not None),
     ]
 
 
@@ -300,11 +305,27 @@ class _Joiners:
                     del self._places[old]
                     self._ready.pop(old, None)
                     hang_up(old.socket)
+            if self._started:
+                raise EndedError(self._too_late(host_name(hello.name)))
             if len(self._places) + 1 >= self._request.hosts:
                 names = ", ".join([self._lobby.name, *(other.peer for other in self._places)])
                 raise EndedError(f"the run already has its {self._request.hosts} machines: {names}")
             channel.peer = self._lobby.name_for(hello)
             self._places[channel] = hello
+
+    def _too_late(self, name: str) -> str:
+        """What a PC hears that comes after the start, such as a lost joiner that returns."""
+        first = self._lobby.name
+        if any(channel.has_ended and channel.peer == name for channel in self._places):
+            state = f"the run has gone on without {name}"
+        else:
+            names = ", ".join([first, *(channel.peer for channel in self._places)])
+            state = f"the run already has its {self._request.hosts} machines: {names}"
+        return (
+            f"{state}. No machine can join after the start. To train with this one, wait for the "
+            f"script's next checkpoint, stop the run on {first} with Ctrl-C, start it again so "
+            "that the script resumes, and join with the new invitation"
+        )
 
     def _release(self, channel: Channel) -> None:
         with self._lock:
@@ -390,6 +411,7 @@ class _Joiners:
             )
             for host, ready in enumerate(hosts)
         ]
+        self._lobby.relay = open_relay(self._lobby.keys, starts[0])
         for channel, start in zip(channels, starts[1:], strict=True):
             channel.send(start)
         say(describe_start(starts[0]))

@@ -13,6 +13,7 @@ from functools import partial
 
 from thinwire._base import log
 from thinwire._base.installing import refuse_old_torch
+from thinwire._base.observing import explain
 from thinwire._base.printing import printable, say
 from thinwire._base.system.awake import staying_awake
 from thinwire._base.system.sockets import keep_alive
@@ -25,6 +26,7 @@ from thinwire.hosts._meeting.entering import connect as connect
 from thinwire.hosts._meeting.ports import open_listener, rank_ports, span
 from thinwire.hosts._meeting.staying import pair, stay
 from thinwire.hosts._messages import Ready, Start
+from thinwire.hosts._ranks.kernels import compiling_ahead
 from thinwire.hosts._ranks.placement import Placement, lasting
 from thinwire.hosts._ranks.ranks import Ranks, check_processes, readiness
 from thinwire.hosts._ranks.tunnel import Tunnel
@@ -36,11 +38,12 @@ from thinwire.hosts._ranks.watch import (
     describe_start,
     telling,
 )
-from thinwire.hosts._share.command import outside_command, without_python
+from thinwire.hosts._share.command import outside_command
 from thinwire.hosts._share.helping import help_run
 from thinwire.hosts._version import code_version
-from thinwire.run.program import Program
+from thinwire.run.program import Program, without_python
 from thinwire.wire._address import source_address
+from thinwire.wire._invitations.address import Address
 from thinwire.wire._invitations.invitation import Invitation, Kind
 from thinwire.wire._invitations.invited import Purpose, WrongHostError, call
 
@@ -109,13 +112,13 @@ def _join_once(request: Joining, name: str, invitation: Invitation) -> None:
         else:
             refuse_old_torch("joining thinwire run --hosts")
             ready = readiness(request.processes)
-            with contextlib.closing(enter()) as entrance:
+            with compiling_ahead(), contextlib.closing(enter()) as entrance:
                 _run_ranks(entrance, ready, name)
 
 
 def _run_ranks(entrance: Entrance, ready: Ready, name: str) -> None:
     with telling(lambda: [entrance.channel], name):
-        say(TRUST)
+        explain(TRUST)
         if (start := entrance.enter(ready, Start)) is None:
             return
     invitation = entrance.invitation
@@ -136,6 +139,7 @@ def _run_ranks(entrance: Entrance, ready: Ready, name: str) -> None:
             stack.callback(threading.Thread(target=tunnel.close, daemon=True).start)
             return tunnel.port
 
+        first = Address(*channel.socket.getpeername()[:2])
         placement = Placement(
             start=start,
             command=entrance.receiver.words,
@@ -144,7 +148,8 @@ def _run_ranks(entrance: Entrance, ready: Ready, name: str) -> None:
             store_port=open_tunnel(),
             address=os.environ.get("THINWIRE_INTERFACE") or channel.local_address,
             ports=_ports(start, processes, stack),
-            first_address=channel.socket.getpeername()[0],
+            relay=first,
+            first_address=first.host,
             import_folders=entrance.receiver.import_folders,
         )
         ranks = stack.enter_context(Ranks(placement))
@@ -174,7 +179,7 @@ def _ports(start: Start, processes: int, stack: contextlib.ExitStack) -> range |
     block = open_listener(None, None)  # only held, so that no other run here takes these ports
     stack.callback(block.close)
     if ports := rank_ports(block.address.port, processes):
-        say(f"later machines call this one: a firewall must let in TCP port {span(ports)}")
+        explain(f"later machines call this one directly if they reach its TCP port {span(ports)}")
     return ports
 
 

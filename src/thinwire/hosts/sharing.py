@@ -33,12 +33,12 @@ from thinwire.hosts._files.bundle import check_at_start
 from thinwire.hosts._files.listing import counted
 from thinwire.hosts._meeting.lobby import Lobby
 from thinwire.hosts._share.children import Children
-from thinwire.hosts._share.command import is_thinwire, outside_command, without_python
+from thinwire.hosts._share.command import is_thinwire, outside_command
 from thinwire.hosts._share.local import describe_devices
 from thinwire.hosts._share.training import Inviting as Inviting
 from thinwire.hosts._version import code_version
 from thinwire.run._tracebacks import hide_own_frames
-from thinwire.run.program import Program
+from thinwire.run.program import Program, without_python
 from thinwire.share._settings import Sharing
 
 _CLOSING = 0.5

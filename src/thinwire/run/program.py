@@ -23,8 +23,11 @@ from typing import Any
 
 from thinwire._base.observing import tell
 from thinwire._base.printing import printable
+from thinwire._base.system.commands import starter_of
+from thinwire._base.system.shell import command_line
 from thinwire.errors import InputError
 from thinwire.run._notebook import SUFFIX, read_notebook
+from thinwire.run._shell_scripts import refusal
 from thinwire.run._spawning import guard_loader_workers
 
 PYTHON = re.compile(r"(?:py|python)(\d(?:\.\d+)?)?(?:\.exe)?", re.I)
@@ -133,6 +136,75 @@ class Program:
         else:
             _begin_path_with(str(Path(self.target).resolve().parent))
             (_run_notebook if self.is_notebook else _run_file)(self.target)
+
+
+def without_python(words: Sequence[str]) -> list[str]:
+    """The command without a first word that stands for this interpreter, unless options follow.
+
+    >>> without_python(["python", "train.py"]), without_python(["python", "-u", "train.py"])
+    (['train.py'], ['python', '-u', 'train.py'])
+    """
+    if not is_this_python(words[0]):
+        return list(words)
+    if len(words) == 1:
+        raise InputError(f"{words[0]} needs a script, as in thinwire share {words[0]} train.py")
+    return list(words if words[1].startswith("-") and words[1] != "-m" else words[1:])
+
+
+def is_this_python(word: str) -> bool:
+    """Whether a word names this interpreter. A bare `python` does, also where thinwire's
+    environment isn't activated."""
+    path = Path(word)
+    name = PYTHON.fullmatch(path.name)
+    if name is None or name[1] not in (None, "3", "{}.{}".format(*sys.version_info)):
+        return False
+    if path.name == word:
+        return not path.is_file()
+    # Not the files are compared: all environments' interpreters are links to one.
+    return path.parent.resolve() == Path(sys.executable).parent.resolve()
+
+
+def program_words(words: Sequence[str], run: str) -> list[str]:
+    """The words of a `Program`: without a first word that stands for this Python.
+
+    Args:
+        words: What follows thinwire's options.
+        run: The beginning of the user's command, for the errors.
+
+    Raises:
+        InputError: The words start something else, such as a shell script. It says what to type.
+
+    >>> program_words(["python3", "-u", "-m", "lab.train"], "thinwire run")
+    ['-m', 'lab.train']
+    """
+    words = list(words)
+    if is_this_python(words[0]):
+        while words[1:2] == ["-u"]:  # the ranks' output is unbuffered anyway
+            del words[1]
+        if len(words) == 1:
+            raise InputError(f"{words[0]} needs a script, as in {run} {words[0]} train.py")
+        if words[1].startswith("-") and words[1] != "-m":
+            raise InputError(
+                f"thinwire starts Python itself, so {words[0]} can't take {words[1]}. Leave it "
+                "out, or set its variable, such as PYTHONWARNINGS for -W or PYTHONOPTIMIZE for -O"
+            )
+        words = without_python(words)
+    if not _is_foreign(words[0]):
+        return words
+    if PYTHON.fullmatch(Path(words[0]).name):
+        raise InputError(
+            f"{words[0]} is another Python than thinwire's, {sys.executable}. Install thinwire in "
+            f"that one, and type: {words[0]} -m {run} {command_line(words[1:])}"
+        )
+    raise InputError(printable(refusal(words, run)))
+
+
+def _is_foreign(word: str) -> bool:
+    """Whether a word starts something that is no `Program`, such as a shell or a shell script."""
+    if word == "-m" or word.lower().endswith((".py", ".ipynb")) or Program(target=word).tool:
+        return False
+    file = word if os.path.isfile(word) else shutil.which(word)
+    return file is not None and starter_of(file) is not None
 
 
 def _begin_path_with(folder: str) -> None:

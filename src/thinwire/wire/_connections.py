@@ -5,8 +5,9 @@ from __future__ import annotations
 import contextlib
 import math
 import socket
+import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import partial
 
@@ -16,22 +17,37 @@ from thinwire.wire._channel import tune
 from thinwire.wire._encrypted import EncryptedSocket
 from thinwire.wire._generation import Card, Notes
 from thinwire.wire._place import is_encrypted, is_invited
+from thinwire.wire._relay import Request, call_relay, relay_address
 from thinwire.wire.handshake import admit, prove
 from thinwire.wire.store import NO_WAY
 
 _SLICE = 0.25
+_GLANCE = 0.004
 _PROVING = 5.0
 """Seconds that a caller has for its proof."""
 
 _DIALLING = 8.0
 """Seconds without an answer after which the other direction is tried."""
 
+_BRIEF_DIALLING = 1.5
+"""The same where the relay remains. A firewall is then no error, and mustn't delay the start for
+long. TCP repeats a lost call after one second."""
+
+_ANSWERING = 4.0
+"""Seconds in which a rank must then answer. Docker Desktop and some VPNs accept every call."""
+
+_blocked: dict[tuple[str, str], str] = {}
+"""Why one host can't call another. A rank meets the others several times, and waits only once."""
+
+_Pair = tuple[socket.socket, socket.socket]
+"""The connections between two ranks: for messages, and for signs of life."""
+
 FIREWALL = (
     "a firewall, or the wrong interface? MASTER_PORT and the ports at which the processes listen "
     f"must be open between the hosts ({PORTS}=29600-29631 chooses them); {HOW_TO_CHOOSE}. "
     f"{NO_WAY}"
     if not is_invited()
-    else "a firewall must let in all the ports that the launchers have named"
+    else "check the host's firewall, and the interface that --interface names"
 )
 
 
@@ -68,7 +84,8 @@ def connect_all(
 ) -> tuple[dict[int, socket.socket], dict[int, socket.socket]]:
     """Dial the lower ranks, accept the higher ones; each proves that it has the token.
 
-    A lower rank that can't be dialled, as behind NAT or a firewall, is asked to call back.
+    A lower rank that can't be dialled, as behind NAT or a firewall, is asked to call back. If
+    that fails too, the ranks of `run --hosts` meet at the first host (`_relay.py`).
 
     Args:
         contacts: of all, by rank.
@@ -85,78 +102,216 @@ def connect_all(
     Raises:
         RendezvousError: naming who can't be reached, or hasn't called.
     """
-    size, own = len(contacts), contacts[rank]
-    sockets: dict[int, socket.socket] = {}  # the second of a rank under a number beyond all ranks
-    call_backs: dict[int, Future[None]] = {}
-    unreachable: dict[str, RendezvousError] = {}
-
-    def call_twice(contact: Contact) -> None:
-        # Both are dialled at once, which saves three of their six round trips.
-        dialled = partial(call, contact, own, until=until, dialling=_DIALLING)
-        second = pool.submit(dialled, size)
-        try:
-            sockets[contact.rank] = dialled(0)
-        except BaseException:
-            second.add_done_callback(lambda done: done.exception() or done.result().close())
-            raise
-        sockets[size + contact.rank] = second.result()
-
-    def call_back(contact: Contact, reason: str) -> None:
-        try:
-            call_twice(contact)
-        except RendezvousError as error:
-            raise RendezvousError(f"{reason.removesuffix(f'; {FIREWALL}')}, and {error}") from None
-
-    # In threads: the rank that is called back may first need this one to accept a third.
-    pool = ThreadPoolExecutor(2 * size)
+    mesh = _Mesh(contacts, contacts[rank], listener, until, notes, key)
     try:
-        for contact in contacts[:rank]:
-            try:
-                if error := unreachable.get(contact.host):  # its other ranks would take as long
-                    raise error
-                call_twice(contact)
-            except RendezvousError as error:
-                unreachable[contact.host] = error
-                notes.set(key(f"call/{contact.rank}/{rank}"), str(error).encode())
-        while len(sockets) < 2 * (size - 1):
-            callers = _accept_together(listener, own.token, 2 * size)
-            for caller, sock in callers:
-                if caller < 2 * size and caller % size != rank and caller not in sockets:
-                    sockets[caller] = sock
-                else:
-                    sock.close()  # a stranger
-            if callers:
-                continue
-            check()
-            others = (c for c in contacts if c is not own)
-            absent = [c for c in others if not {c.rank, size + c.rank} <= sockets.keys()]
-            for contact in absent:
-                if outcome := call_backs.get(contact.rank):
-                    if outcome.done():
-                        outcome.result()
-                elif contact.rank > rank and (
-                    reason := notes.get(key(f"call/{rank}/{contact.rank}"))
-                ):
-                    call_backs[contact.rank] = pool.submit(call_back, contact, reason.decode())
-            if absent and time.monotonic() > until:
-                listed = ", ".join(f"{c.rank} ({c.address})" for c in absent)
-                raise next(iter(unreachable.values()), None) or RendezvousError(
-                    f"rank {rank}: no connection came from rank {listed}; {FIREWALL}"
-                )
+        mesh.connect(check)
     except BaseException:
-        for sock in list(sockets.values()):
-            sock.close()
+        _close(sock for pair in mesh.pairs.values() for sock in pair)
         raise
     finally:
-        pool.shutdown(wait=False)
-    for caller, sock in sockets.items():
+        mesh.give_up_rest()
+    messages: dict[int, socket.socket] = {}
+    lines: dict[int, socket.socket] = {}
+    for other, (message, line) in sorted(mesh.pairs.items()):
         # Nothing between two ranks of a host reaches the network. A sign of life is one constant
         # byte, which a helper process sends.
-        needs_tls = caller < size and contacts[caller].host != own.host
-        if isinstance(sock, EncryptedSocket) and not needs_tls:
-            sockets[caller] = sock.without_tls()
-    messages = {caller: sock for caller, sock in sockets.items() if caller < size}
-    return messages, {c - size: sock for c, sock in sockets.items() if c >= size}
+        is_local = contacts[other].host == contacts[rank].host
+        messages[other] = _without_tls(message) if is_local else message
+        lines[other] = _without_tls(line)
+    return messages, lines
+
+
+class _Mesh:
+    """One rank's attempts to connect. Each has a thread, and this thread accepts meanwhile.
+
+    Of two ranks, the higher one calls first. If that fails, it asks the lower one to call back, and
+    waits at the relay. The lower one goes there if its call fails too.
+
+    Attributes:
+        pairs: The finished connections, by the other rank.
+    """
+
+    def __init__(
+        self,
+        contacts: Sequence[Contact],
+        own: Contact,
+        listener: socket.socket,
+        until: float,
+        notes: Notes,
+        key: Callable[[str], str],
+    ):
+        self._contacts = contacts
+        self._own = own
+        self._size = len(contacts)
+        self._listener = listener
+        self._until = until
+        self._notes = notes
+        self._key = key
+        self._relay = relay_address()
+        self._pool = ThreadPoolExecutor(2 * self._size)
+        self._is_over = threading.Event()
+        self._calls: dict[int, Future[_Pair]] = {}
+        self._relayed: dict[int, Future[_Pair]] = {}
+        self._reasons: dict[int, str] = {}  # why direct calls with a rank have failed
+        self._accepted: dict[int, socket.socket] = {}  # a rank's second one is at its number + size
+        self.pairs: dict[int, _Pair] = {}
+
+    def connect(self, check: Callable[[], None]) -> None:
+        """Fill `pairs`. Blocks."""
+        rank = self._own.rank
+        for contact in self._contacts[:rank]:
+            self._calls[contact.rank] = self._pool.submit(self._call_directly, contact)
+        checked = time.monotonic()
+        while True:
+            self._collect()
+            absent = [c for c in self._contacts if c.rank != rank and c.rank not in self.pairs]
+            if not absent:
+                return
+            if self._accept() or any(other < rank for other in self._calls):
+                checked = time.monotonic()  # each look into the store costs round trips
+            if time.monotonic() - checked < _SLICE:
+                continue
+            check()
+            for contact in absent:
+                self._call_back_if_asked(contact)
+            checked = time.monotonic()
+            # An attempt ends by itself soon after that time, and knows more.
+            if checked > self._until and not (self._calls or self._relayed):
+                listed = ", ".join(f"{c.rank} ({c.address})" for c in absent)
+                reasons = [self._reasons[c.rank] for c in absent if c.rank in self._reasons]
+                silence = f"rank {rank}: no connection came from rank {listed}; {FIREWALL}"
+                raise RendezvousError(reasons[0] if reasons else silence)
+
+    def give_up_rest(self) -> None:
+        """Close all that hasn't become one of `pairs`, also if it is connected later."""
+        self._is_over.set()
+        _close(self._accepted.values())
+        for attempt in (*self._calls.values(), *self._relayed.values()):
+            _discard(attempt)
+        self._pool.shutdown(wait=False)
+
+    def _accept(self) -> bool:
+        """Whether a rank has called."""
+        # While an attempt of this rank is under way, its end must be seen soon.
+        patience = _GLANCE if self._calls or self._relayed else _SLICE
+        callers = _accept_together(self._listener, self._own.token, 2 * self._size, patience)
+        for number, sock in callers:
+            other = number % self._size
+            is_known = number in self._accepted or other in self.pairs
+            if number >= 2 * self._size or other == self._own.rank or is_known:
+                sock.close()  # a stranger
+                continue
+            self._accepted[number] = sock
+            if other in self._accepted and other + self._size in self._accepted:
+                self.pairs[other] = (
+                    self._accepted.pop(other),
+                    self._accepted.pop(other + self._size),
+                )
+        return bool(callers)
+
+    def _collect(self) -> None:
+        """Take the attempts that have ended, and begin what follows a failure."""
+        for other in [other for other, attempt in self._calls.items() if attempt.done()]:
+            try:
+                self.pairs[other] = self._calls.pop(other).result()
+            except RendezvousError as error:
+                self._after_failure(self._contacts[other], str(error))
+        for other in [other for other, attempt in self._relayed.items() if attempt.done()]:
+            attempt = self._relayed.pop(other)
+            if other in self.pairs:  # it has called back
+                _discard(attempt)
+            else:
+                self.pairs[other] = attempt.result()
+
+    def _after_failure(self, contact: Contact, reason: str) -> None:
+        other = contact.rank
+        rank = self._own.rank
+        if other < rank:
+            self._reasons[other] = reason
+            self._notes.set(self._key(f"call/{other}/{rank}"), reason.encode())
+        else:
+            first = self._reasons[other].removesuffix(f"; {FIREWALL}")
+            self._reasons[other] = f"{first}, and {reason}"
+        if self._may_relay(contact):
+            self._relayed[other] = self._pool.submit(self._twice, self._call_by_relay, contact)
+        elif other > rank:
+            raise RendezvousError(self._reasons[other])
+
+    def _call_back_if_asked(self, contact: Contact) -> None:
+        other = contact.rank
+        if other < self._own.rank or other in self._reasons:
+            return
+        if reason := self._notes.get(self._key(f"call/{self._own.rank}/{other}")):
+            self._reasons[other] = reason.decode()
+            self._calls[other] = self._pool.submit(self._call_directly, contact)
+
+    def _may_relay(self, contact: Contact) -> bool:
+        return self._relay is not None and contact.host != self._own.host
+
+    # In the attempts' threads.
+
+    def _twice(self, connect: Callable[[Contact, int], socket.socket], contact: Contact) -> _Pair:
+        """Both connections are made at once, which saves half of their round trips."""
+        line = self._pool.submit(connect, contact, 1)
+        try:
+            message = connect(contact, 0)
+        except BaseException:
+            line.add_done_callback(lambda done: done.exception() or done.result().close())
+            raise
+        try:
+            return message, line.result()
+        except BaseException:
+            message.close()
+            raise
+
+    def _call_directly(self, contact: Contact) -> _Pair:
+        if not self._may_relay(contact):
+            return self._twice(partial(self._dial, _DIALLING, math.inf), contact)
+        hosts = self._own.host, contact.host
+        if hosts in _blocked:
+            raise RendezvousError(_blocked[hosts])
+        try:
+            return self._twice(partial(self._dial, _BRIEF_DIALLING, _ANSWERING), contact)
+        except RendezvousError as error:
+            _blocked[hosts] = str(error)
+            raise
+
+    def _dial(
+        self, dialling: float, answering: float, contact: Contact, line: int
+    ) -> socket.socket:
+        number = line * self._size
+        return call(contact, self._own, number, self._until, dialling=dialling, answering=answering)
+
+    def _call_by_relay(self, contact: Contact, line: int) -> socket.socket:
+        assert self._relay is not None
+        own = self._own
+        lower = min(own, contact, key=lambda card: card.rank)
+        request = Request(own.rank, contact.rank, line, lower.token)
+        try:
+            sock = call_relay(self._relay, request, self._until, self._is_over)
+            if lower is contact:
+                return _introduce(sock, contact, line * self._size + own.rank, _PROVING, _PROVING)
+            if (caller := _admitted(sock, own.token)) is None:
+                raise ConnectionError("its proof has failed")
+            return caller[1]
+        except OSError as error:
+            raise RendezvousError(
+                f"rank {own.rank} can't reach rank {contact.rank}, neither directly nor through "
+                f"the first host at {self._relay} ({error})"
+            ) from error
+
+
+def _close(sockets: Iterable[socket.socket]) -> None:
+    for sock in sockets:
+        sock.close()
+
+
+def _discard(attempt: Future[_Pair]) -> None:
+    attempt.add_done_callback(lambda done: done.exception() or _close(done.result()))
+
+
+def _without_tls(sock: socket.socket) -> socket.socket:
+    return sock.without_tls() if isinstance(sock, EncryptedSocket) else sock
 
 
 def call(
@@ -166,27 +321,44 @@ def call(
     until: float,
     patience: float = 2.0,
     dialling: float = math.inf,
+    answering: float = math.inf,
 ) -> socket.socket:
     """A connection to another rank, which knows it by the caller's rank plus this number. Blocks
     until that rank accepts, for which it has `patience` seconds beyond `until`. Its host must
-    answer within `dialling` seconds."""
+    answer within `dialling` seconds, and the rank itself within `answering` more."""
     left = max(1.0, until - time.monotonic())
     try:
-        with contextlib.ExitStack() as failed:
-            where = contact.address, contact.port
-            if where == (own.address, own.port):  # two containers may have one address
-                raise ConnectionError("that is this rank's own address")
-            sock = failed.enter_context(dial(*where, own.address, min(left, dialling)))
-            if is_encrypted():
-                sock = failed.enter_context(EncryptedSocket(sock))
-                sock.call(contact.fingerprint, left + patience)
-            prove(sock, contact.token, number + own.rank, left + patience)
-            failed.pop_all()
+        where = contact.address, contact.port
+        if where == (own.address, own.port):  # two containers may have one address
+            raise ConnectionError("that is this rank's own address")
+        sock = dial(*where, own.address, min(left, dialling))
+        proving = left + patience
+        return _introduce(sock, contact, number + own.rank, min(answering, proving), proving)
     except OSError as error:
         raise RendezvousError(
             f"rank {own.rank} ({own.address}) cannot reach rank {contact.rank} at "
             f"{contact.address}:{contact.port} ({error}); {FIREWALL}"
         ) from error
+
+
+def _introduce(
+    sock: socket.socket, contact: Contact, number: int, answering: float, proving: float
+) -> socket.socket:
+    """The caller's side of `_admitted`. After an OSError the socket is closed.
+
+    Only the wait for the first answer may be short. A caller that gave up after its proof would
+    leave the other rank with a connection that it takes for good.
+    """
+    with contextlib.ExitStack() as failed:
+        failed.enter_context(sock)
+        if is_encrypted():
+            sock = failed.enter_context(EncryptedSocket(sock))
+            sock.call(contact.fingerprint, answering)
+        else:
+            sock.settimeout(answering)
+            sock.recv(1, socket.MSG_PEEK)
+        prove(sock, contact.token, number, proving)
+        failed.pop_all()
     tune(sock)
     return sock
 
@@ -199,10 +371,10 @@ def accept(listener: socket.socket, ticket: bytes) -> tuple[int, socket.socket] 
 
 
 def _accept_together(
-    listener: socket.socket, ticket: bytes, most: int
+    listener: socket.socket, ticket: bytes, most: int, patience: float = _SLICE
 ) -> list[tuple[int, socket.socket]]:
     """As `accept`, with those who call meanwhile. One by one, each would add a round trip."""
-    if (sock := _next_call(listener, _SLICE)) is None:
+    if (sock := _next_call(listener, patience)) is None:
         return []
     with ThreadPoolExecutor(most) as pool:
         proofs = [pool.submit(_admitted, sock, ticket)]

@@ -81,10 +81,15 @@ def admit(
 
 
 def _read(sock: socket.socket, length: int, until: float) -> str:
+    return read_exactly(sock, length, until).decode("latin-1")
+
+
+def read_exactly(sock: socket.socket, length: int, until: float) -> bytes:
+    """So many bytes of a handshake. Raises an OSError if they haven't come by `until`."""
     came = b""
     while len(came) < length:
         sock.settimeout(max(0.001, until - time.monotonic()))
         if not (piece := sock.recv(length - len(came))):
             raise ConnectionError("the connection was closed during the handshake")
         came += piece
-    return came.decode("latin-1")
+    return came

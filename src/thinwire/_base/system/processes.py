@@ -129,6 +129,14 @@ def run_again_for_scripts() -> int | None:
     return code - (1 << 32) if code >= 1 << 31 else code  # `sys.exit` takes a signed number
 
 
+def lower_priority(pid: int) -> None:
+    """Have a process take only the processor time that others leave."""
+    with contextlib.suppress(psutil.Error):
+        psutil.Process(pid).nice(
+            getattr(psutil, "IDLE_PRIORITY_CLASS", 19)
+        )  # the former on Windows
+
+
 def is_running(pid: int) -> bool:
     """Whether a process of this host exists and hasn't ended. On Windows, `os.kill` can't ask."""
     try:

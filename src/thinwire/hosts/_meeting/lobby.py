@@ -15,14 +15,14 @@ from dataclasses import replace
 from typing import Protocol
 
 from thinwire._base import log
-from thinwire._base.observing import one_line
+from thinwire._base.observing import is_verbose, one_line
 from thinwire._base.printing import say
 from thinwire._base.system.sockets import FIREWALL_NOTE, keep_alive
 from thinwire._version import __version__
 from thinwire.errors import ThinwireError
 from thinwire.hosts._channel import PATIENCE, Channel, EndedError
 from thinwire.hosts._files.sending import greet, host_name
-from thinwire.hosts._meeting.ports import describe_ports, open_listener
+from thinwire.hosts._meeting.ports import describe_port, open_listener
 from thinwire.hosts._meeting.routes import send_burst
 from thinwire.hosts._messages import Hello, Invite
 from thinwire.hosts._version import code_version
@@ -32,6 +32,7 @@ from thinwire.wire._invitations.address import Address
 from thinwire.wire._invitations.invitation import MAX_ADDRESSES, Invitation, Kind
 from thinwire.wire._invitations.invited import Inviter, Purpose
 from thinwire.wire._invitations.listener import Listener
+from thinwire.wire._relay import Relay, asks_for_relay
 from thinwire.wire.keys import Keys
 
 _PROVING = 20.0
@@ -66,6 +67,7 @@ class Lobby:
         only: The address of `interface`.
         closed: Set when the run is over.
         training: The number of trainings that have begun, for those who stay.
+        relay: Serves the ranks of `run --hosts` that call this port, once they have been started.
     """
 
     def __init__(
@@ -81,6 +83,7 @@ class Lobby:
         self.name = host_name()
         self.keys = taken_over[0] if taken_over else keys_for_run(pairs)
         self.training = 0
+        self.relay: Relay | None = None
         self.only = choose_address(interface, "0.0.0.0") if interface else None
         self.closed = threading.Event()
         self._inviter = Inviter(self.keys, paired=_lasting_secrets)
@@ -96,6 +99,12 @@ class Lobby:
         self._names: dict[str, str] = {}
         self._lock = threading.Lock()
 
+    @property
+    def from_here(self) -> Address:
+        """Where a process of this host reaches the port."""
+        host = self.address.host
+        return Address({"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), self.address.port)
+
     def open(self, run: Run) -> None:
         """Begin to admit callers."""
         self._listener.start(lambda sock, _: self._admit(run, sock))
@@ -109,14 +118,15 @@ class Lobby:
         self.closed.set()
         self._listener.close()
 
-    def directions(self, headline: str, sends: bool, ports: range | None = None) -> list[str]:
+    def directions(self, headline: str, sends: bool) -> list[str]:
         """The lines that tell the user how others join. The command follows the headline."""
         paired = _paired_names()
+        version = f"the other PCs need thinwire {__version__}, from the same commit or wheel"
         return [
-            describe_ports(self.invitation, ports),
+            describe_port(self.invitation, self.address.port),
             *([FIREWALL_NOTE] if FIREWALL_NOTE else []),
             *([f"paired, and joining without an invitation: {paired}"] if paired else []),
-            f"the other PCs need thinwire {__version__}, from the same commit or wheel",
+            *([version] if self.invitation.kind is Kind.SHARE or is_verbose() else []),
             headline,
             f"  {self._join_command(sends)}",
         ]
@@ -147,6 +157,9 @@ class Lobby:
 
     def _admit(self, run: Run, plain: socket.socket) -> None:
         """Serve one connection. A stranger's is closed without a word."""
+        if self.relay is not None and asks_for_relay(plain):
+            self.relay.serve(plain, self._listener.trust)
+            return
         if (accepted := self._inviter.accept(plain, _PROVING)) is None:
             return
         self._listener.trust()

@@ -1,4 +1,8 @@
-"""The ports of a host: one for the launcher, and after it one for each rank."""
+"""The ports of a host: one for the launcher, and after it one for each rank.
+
+Only the first host's launcher needs its port. The ranks' ports allow direct calls, and are fixed so
+that a user can open them.
+"""
 
 from __future__ import annotations
 
@@ -47,14 +51,13 @@ def rank_ports(port: int | None, processes: int) -> range | None:
     return range(port + 1, port + 1 + processes)
 
 
-def describe_ports(invitation: Invitation, ports: range | None) -> str:
-    """The line that says what a firewall must let through."""
-    where = f"this machine listens at {', '.join(invitation.addresses)}"
-    if ports is None:
-        return f"{where}. A firewall must let in TCP port {invitation.port}"
-    if ports[0] == invitation.port + 1:
-        return f"{where}. A firewall must let in TCP ports {invitation.port}-{ports[-1]}"
-    return f"{where}. A firewall must let in TCP ports {invitation.port} and {span(ports)}"
+def describe_port(invitation: Invitation, own_port: int) -> str:
+    """The line that says what a firewall must let through, or a router must forward."""
+    if invitation.port == own_port:
+        where = ", ".join(invitation.addresses)
+        return f"this machine listens at {where}. A firewall must let in TCP port {own_port}"
+    where = ", ".join(str(Address(host, invitation.port)) for host in invitation.addresses)
+    return f"the others call {where}, which must lead to TCP port {own_port} of this machine"
 
 
 def span(ports: range) -> str:

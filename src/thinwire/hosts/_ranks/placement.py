@@ -10,7 +10,9 @@ from pathlib import Path
 from thinwire._base.cores import num_cores
 from thinwire.hosts._messages import Start
 from thinwire.hosts._ranks.tunnel import LOOPBACK
+from thinwire.wire._invitations.address import Address
 from thinwire.wire._place import TLS
+from thinwire.wire._relay import RELAY
 from thinwire.wire.keys import TOKEN, TOKEN_FILE, Keys
 
 DEFAULTS = {
@@ -49,6 +51,7 @@ class Placement:
         store_port: the port of loopback that leads to torch's store.
         address: this host's address on the way to the others, or an interface that the user named.
         ports: where the ranks listen; None leaves that to the system.
+        relay: where they reach the first host's port, if they can't call another host's rank.
         first_address: the address at which a joiner has reached the first host.
         listen: where the ranks listen in place of `address`, if joiners come by several networks.
         import_folders: further folders for Python's path.
@@ -61,6 +64,7 @@ class Placement:
     store_port: int
     address: str
     ports: range | None
+    relay: Address
     first_address: str = ""
     listen: str = ""
     import_folders: Sequence[str] = ()
@@ -90,7 +94,8 @@ class Placement:
             "TORCHELASTIC_RESTART_COUNT": 0,
             "TORCHELASTIC_MAX_RESTARTS": 0,
             "TORCHELASTIC_USE_AGENT_STORE": True,
-            TOKEN: self.keys.sign("ranks"),
+            TOKEN: rank_token(self.keys),
+            RELAY: self.relay,
             TLS: "1" if start.tls else "",
             "PYTHONHASHSEED": start.hash_seed,
             "THINWIRE_SEED": start.seed,
@@ -107,6 +112,11 @@ class Placement:
         }
         inherited = {name: value for name, value in os.environ.items() if name != TOKEN_FILE}
         return {name: str(value) for name, value in (defaults | inherited | own).items()}
+
+
+def rank_token(keys: Keys) -> str:
+    """What the ranks of a run prove. They don't get the invitation's secret itself."""
+    return keys.sign("ranks")
 
 
 def ranks_of(start: Start, host: int) -> range:

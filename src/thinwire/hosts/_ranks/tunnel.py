@@ -7,7 +7,7 @@ port of its own loopback, and carries every connection to it over an invited one
 from __future__ import annotations
 
 import contextlib
-import select
+import selectors
 import socket
 import ssl
 import threading
@@ -88,9 +88,12 @@ def relay(local: socket.socket, remote: ssl.SSLSocket) -> None:
     local.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     local.settimeout(None)
     remote.settimeout(None)
-    with contextlib.suppress(OSError):
+    # Not `select`, which fails beyond descriptor 1023. A first host that relays may have more.
+    with contextlib.suppress(OSError), selectors.DefaultSelector() as selector:
+        for sock in (local, remote):
+            selector.register(sock, selectors.EVENT_READ, sock)
         while True:
-            ready = [remote] if remote.pending() else select.select([local, remote], [], [])[0]
+            ready = [remote] if remote.pending() else [key.data for key, _ in selector.select()]
             for source in ready:
                 if not (piece := source.recv(1 << 16)):
                     return

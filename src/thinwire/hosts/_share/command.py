@@ -10,21 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from thinwire._base.system.commands import starter_of
-from thinwire.errors import InputError
-from thinwire.run.program import PYTHON, Program
-
-
-def without_python(words: Sequence[str]) -> list[str]:
-    """The command without a first word that stands for this interpreter, unless options follow.
-
-    >>> without_python(["python", "train.py"]), without_python(["python", "-u", "train.py"])
-    (['train.py'], ['python', '-u', 'train.py'])
-    """
-    if not _is_this_python(words[0]):
-        return list(words)
-    if len(words) == 1:
-        raise InputError(f"{words[0]} needs a script, as in thinwire share {words[0]} train.py")
-    return list(words if words[1].startswith("-") and words[1] != "-m" else words[1:])
+from thinwire.run.program import PYTHON, Program, is_this_python
 
 
 def outside_command(words: Sequence[str]) -> list[str] | None:
@@ -33,7 +19,7 @@ def outside_command(words: Sequence[str]) -> list[str] | None:
     target = program.target
     if program.is_module or program.tool or Path(target).suffix.lower() in (".py", ".ipynb"):
         return None
-    if _is_this_python(target):
+    if is_this_python(target):
         return [sys.executable, *program.arguments]
     if os.path.isfile(target):
         starter = starter_of(target)
@@ -80,15 +66,3 @@ def is_thinwire(argv: Sequence[str]) -> bool:
         case [file, *_]:
             return Path(file).stem == "thinwire"
     return False
-
-
-def _is_this_python(word: str) -> bool:
-    """A bare `python` counts, also where thinwire's environment isn't activated."""
-    path = Path(word)
-    name = PYTHON.fullmatch(path.name)
-    if name is None or name[1] not in (None, "3", "{}.{}".format(*sys.version_info)):
-        return False
-    if path.name == word:
-        return not path.is_file()
-    # Not the files are compared: all environments' interpreters are links to one.
-    return path.parent.resolve() == Path(sys.executable).parent.resolve()

@@ -40,8 +40,6 @@ _LAST_LINES = 12
 _LOOK_EVERY = 0.1
 """Seconds between two looks at a joiner's process and at the disk."""
 
-_LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}
-
 
 class LocalJoiners:
     """Make it before the script's first line. It notes the user's answers from then on.
@@ -76,8 +74,8 @@ class LocalJoiners:
         """Start the joiners, unless they run. They only import until `release`."""
         if self._joiners:
             return
-        host = lobby.address.host
-        invitation = replace(lobby.invitation, addresses=(_LOOPBACK.get(host, host),))
+        here = lobby.from_here
+        invitation = replace(lobby.invitation, addresses=(here.host,), port=here.port)
         lender = None if self._coded else Lender()
         for device in self._devices:
             ticket = secrets.token_hex(16)

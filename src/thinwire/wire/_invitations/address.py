@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from thinwire.errors import InputError
@@ -41,14 +42,24 @@ class Address(NamedTuple):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
-def parse_host(text: str) -> str:
-    """The value of `--address`: a name or an address, without a port."""
-    if (address := Address.parse(text, default_port=0)).port:
+def parse_outer(texts: Sequence[str], own_port: int) -> tuple[tuple[str, ...], int]:
+    """The hosts and the port that the values of `--address` give an invitation.
+
+    >>> parse_outer(["example.org:40022"], 29600), parse_outer(["::1", "[::2]"], 29600)
+    ((('example.org',), 40022), (('::1', '::2'), 29600))
+    """
+    # More than one colon without brackets is an IPv6 address.
+    bracketed = [f"[{x}]" if x.count(":") > 1 and "[" not in x else x for x in texts]
+    addresses = [Address.parse(text, own_port) for text in bracketed]
+    ports = sorted({address.port for address in addresses}) or [own_port]
+    if ports[0] == 0:
+        raise InputError("--address needs the port that the others call, which can't be 0")
+    if len(ports) > 1:
         raise InputError(
-            f"--address {text}: give no port. Forward the same ports that this machine listens at, "
-            "which --listen chooses"
+            f"--address names the ports {ports[0]} and {ports[1]}, and an invitation has only one. "
+            "Give all addresses the same port, and choose this machine's own with --listen"
         )
-    return address.host
+    return tuple(address.host for address in addresses), ports[0]
 
 
 def parse_addresses(text: str) -> tuple[Address, ...]:

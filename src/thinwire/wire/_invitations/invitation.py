@@ -28,7 +28,7 @@ from enum import IntEnum
 from thinwire._version import __version__
 from thinwire.errors import InputError
 from thinwire.wire._address import interface_addresses, source_address
-from thinwire.wire._invitations.address import Address
+from thinwire.wire._invitations.address import Address, parse_outer
 from thinwire.wire.keys import Keys
 
 MAX_ADDRESSES = 8
@@ -54,7 +54,7 @@ class Invitation:
 
     Args:
         addresses: the host's addresses or names, of which a joiner takes the first that answers.
-        port: where the host listens.
+        port: the one that joiners call.
         keys: the secret, as a token of 32 hexadecimal digits.
         fingerprint: the `fingerprint_of` the host's certificate.
         kind: what the host runs.
@@ -70,10 +70,14 @@ class Invitation:
     def to(
         listen: Address, keys: Keys, addresses: Sequence[str] = (), kind: Kind = Kind.RUN
     ) -> Invitation:
-        """The invitation to a listener with these keys, by default at this machine's addresses."""
+        """The invitation to a listener with these keys, by default at this machine's addresses.
+
+        Other addresses may have a port, which a router or a tunnel maps to the listener's.
+        """
+        hosts, port = parse_outer(addresses, listen.port)
         return Invitation(
-            addresses=tuple(addresses or _own_addresses(listen.host))[:MAX_ADDRESSES],
-            port=listen.port,
+            addresses=tuple(hosts or _own_addresses(listen.host))[:MAX_ADDRESSES],
+            port=port,
             keys=Keys(keys.token),
             fingerprint=fingerprint_of(ssl.PEM_cert_to_DER_cert(keys.certificate)),
             kind=kind,
