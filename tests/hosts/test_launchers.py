@@ -311,9 +311,10 @@ def test_a_host_starts_one_rank_for_each_card(monkeypatch, cards, asked, ranks):
 
 def test_the_named_port_is_the_launchers_and_the_ranks_take_the_next(monkeypatch):
     listen = Address("10.0.0.1", 29600)
-    assert describe_port(Invitation.to(listen, make_keys()), 29600).endswith("TCP port 29600")
+    own = Invitation.to(listen, make_keys())
+    assert describe_port(own, 29600, False).endswith("must let in TCP port 29600")
     mapped = Invitation.parse(str(Invitation.to(listen, make_keys(), ["[::2]:40022"])))
-    assert describe_port(mapped, 29600).startswith("the others call [::2]:40022, which must lead")
+    assert describe_port(mapped, 29600, True).startswith("the others call [::2]:40022, which must")
     assert rank_ports(29600, 2) == range(29601, 29603)
     monkeypatch.setenv("THINWIRE_PORTS", "5000-5003")
     assert rank_ports(29600, 2) == range(5000, 5004)

@@ -223,7 +223,7 @@ def test_the_named_port_is_enough_behind_nat_and_a_cut_link_may_return(pc, behin
         invitation = a.host(
             *options, "--method", "ssgd", "t.py", "data/target.txt", "pause", listen=None
         )
-        assert "must let in TCP port 29600\n" in a.output
+        assert re.search(r"TCP port 29600\b", a.output)
         (network.firewall if a is outside else network.forward)("29600")
         b.join(invitation).wait_for("paused")
         a.wait_for("paused")

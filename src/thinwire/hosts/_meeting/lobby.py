@@ -93,6 +93,7 @@ class Lobby:
             self._listener = open_listener(listen, self.only)
         self.address = self._listener.address
         self.invitation = Invitation.to(self.address, self.keys, addresses, kind)
+        self._is_forwarded = bool(addresses)
         self._goes_by_name = not addresses and self.address.host in ("0.0.0.0", "::")
         self._pairs = pairs
         self._version = code_version()  # now, since the user may update the package during the run
@@ -123,7 +124,7 @@ class Lobby:
         paired = _paired_names()
         version = f"the other PCs need thinwire {__version__}, from the same commit or wheel"
         return [
-            describe_port(self.invitation, self.address.port),
+            describe_port(self.invitation, self.address.port, self._is_forwarded),
             *([FIREWALL_NOTE] if FIREWALL_NOTE else []),
             *([f"paired, and joining without an invitation: {paired}"] if paired else []),
             *([version] if self.invitation.kind is Kind.SHARE or is_verbose() else []),

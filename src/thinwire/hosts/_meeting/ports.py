@@ -51,9 +51,10 @@ def rank_ports(port: int | None, processes: int) -> range | None:
     return range(port + 1, port + 1 + processes)
 
 
-def describe_port(invitation: Invitation, own_port: int) -> str:
-    """The line that says what a firewall must let through, or a router must forward."""
-    if invitation.port == own_port:
+def describe_port(invitation: Invitation, own_port: int, is_forwarded: bool) -> str:
+    """The line that says what a firewall must let through, or with `--address` what must be
+    forwarded."""
+    if not is_forwarded:
         where = ", ".join(invitation.addresses)
         return f"this machine listens at {where}. A firewall must let in TCP port {own_port}"
     where = ", ".join(str(Address(host, invitation.port)) for host in invitation.addresses)
