@@ -51,3 +51,9 @@ def test_spaces_still_separate_beside_decimal_commas_and_stray_tabs(tmp_path, te
 def test_a_no_break_space_makes_no_second_name(tmp_path):
     rows = cells_of(tmp_path, "gpu\tlimit\nRTX\xa03060\t100\nRTX 3060\t120\n")
     assert rows[1:] == [["RTX 3060", "100"], ["RTX 3060", "120"]]
+
+
+@pytest.mark.parametrize("last", ["Total,220", ",sum:", "Grand Total,220"])
+def test_a_last_row_of_sums_is_no_measurement(tmp_path, last):
+    rows = cells_of(tmp_path, f"gpu,limit\ntotal,100\nA100,120\n{last}\n")
+    assert rows == [["gpu", "limit"], ["total", "100"], ["A100", "120"]]

@@ -29,6 +29,9 @@ _LOOK = 50
 _COMMENT = re.compile(r"\s*#(?!(?:DIV|N/A|NAME|NULL|NUM|REF|VALUE))")
 """What begins with # and is none of a spreadsheet's errors."""
 
+_TOTAL = re.compile(r"(?:(?:grand )?total|sum):?", re.I)
+"""What a spreadsheet calls a last row of sums, which is no measurement."""
+
 _RULE = re.compile(r":?-+:?")
 
 _FORMULA = r"'*(?:\s*[=+@-]|[\t\r])"
@@ -124,6 +127,8 @@ def read_sheet(path: str | os.PathLike[str], *, words: bool = False, limit: int 
         raise InputError(f"{name}: {error}; is a quote left open?") from None
     if not words:  # a pasted name may have no-break spaces in some rows; a file's name keeps them
         rows = [Row(row.line, [cell.replace("\xa0", " ") for cell in row.cells]) for row in rows]
+        if len(rows) > 2 and _TOTAL.fullmatch(next(filter(None, rows[-1].cells))):
+            rows.pop()
     return Sheet(name=name, rows=_without_margin(rows), separator=separator, encoding=encoding)
 
 

@@ -336,16 +336,16 @@ def _rows(
     file: Path, words: tuple[str, ...], numbers: tuple[str, ...]
 ) -> Iterator[tuple[str, list[float]]]:
     sheet = read_sheet(file)
-    names = sheet.rows[0].cells if sheet.rows else []
-    if missing := [name for name in (*words, *numbers) if name not in names]:
+    names = [cell.lower() for cell in sheet.rows[0].cells] if sheet.rows else []
+    if missing := [name for name in (*words, *numbers) if name.lower() not in names]:
         raise InputError(f"{file}: no column {', '.join(missing)}")
     if len(sheet.rows) < 2:
         raise InputError(f"{file}: no measurement below the names of the columns")
     for row in sheet.rows[1:]:
-        values = [sheet.number(row, row.at(names.index(name))) for name in numbers]
+        values = [sheet.number(row, row.at(names.index(name.lower()))) for name in numbers]
         if min(values) <= 0:
             raise InputError(f"{file}:{row.line}: {', '.join(numbers)} must be above 0")
-        yield " ".join(row.at(names.index(name)) for name in words), values
+        yield " ".join(row.at(names.index(name.lower())) for name in words), values
 
 
 @dataclass(frozen=True, kw_only=True)
