@@ -13,7 +13,7 @@ from thinwire.errors import InputError
 def clock(monkeypatch) -> list[int]:
     """What the wall clock shows, in ns; tests move it."""
     now = [1000]
-    monkeypatch.setattr(phases, "perf_counter_ns", lambda: now[0])
+    monkeypatch.setattr(phases, "now_ns", lambda: now[0])
     return now
 
 

@@ -19,19 +19,20 @@ from pathlib import Path
 from types import BuiltinFunctionType, ModuleType
 from typing import Any
 
-from thinwire._base import log
+from thinwire._base import clock, log
 from thinwire._base.observing import tell
 
 
 @functools.cache
 def load_kernels(module: str) -> ModuleType | None:
     """Import a module whose kernels compile, or come from numba's cache, as they are defined.
+    No training's clock counts that time.
 
     Returns:
         None if anything keeps numba or the kernels from loading. The log then has the cause.
     """
     try:
-        with _print_as_builtin(), _without_scripts_modules(but=module):
+        with clock.setting_up(), _print_as_builtin(), _without_scripts_modules(but=module):
             return _import_kernels(module)
     except (Exception, SystemExit) as error:
         log.tolerated("loading numba's kernels", error)

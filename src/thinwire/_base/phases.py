@@ -7,8 +7,8 @@ count whole nanoseconds, so that the phases of a program add up to its time.
 from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
-from time import perf_counter_ns
 
+from thinwire._base.clock import now_ns
 from thinwire.errors import InputError, nearest
 
 PHASES = {
@@ -82,18 +82,18 @@ class Phases:
 
 
 class Stopwatch(Phases):
-    """Wall time by phase: it runs from the beginning, and until `stop`."""
+    """The time of `clock.py` by phase: it runs from the beginning, and until `stop`."""
 
     __slots__ = ("_final", "_since")
 
     def __init__(self) -> None:
         super().__init__()
-        self._since = perf_counter_ns()
+        self._since = now_ns()
         self._final: dict[str, int] | None = None
 
     def enter(self, name: str) -> str:
         """See `Phases`."""
-        now, before = perf_counter_ns(), self.current
+        now, before = now_ns(), self.current
         self.spent[before] += now - self._since
         self._since, self.current = now, name
         return before
@@ -101,7 +101,7 @@ class Stopwatch(Phases):
     def restart(self) -> None:
         """See `Phases`."""
         super().restart()
-        self._since, self._final = perf_counter_ns(), None
+        self._since, self._final = now_ns(), None
 
     def stop(self) -> None:
         """See `Phases`: what comes after is not counted."""
@@ -112,7 +112,7 @@ class Stopwatch(Phases):
         if self._final is not None:
             return self._final
         spent = dict(self.spent)
-        spent[self.current] += perf_counter_ns() - self._since
+        spent[self.current] += now_ns() - self._since
         return spent
 
 

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, NamedTuple, cast
 import torch
 
 from thinwire import collectives
+from thinwire._base import clock
 from thinwire._base.flat import digest
 from thinwire._base.observing import tell
 from thinwire.compress.few_bits import prepare_few_bits
@@ -389,9 +390,12 @@ class Stream:
             last._task.wait()  # it writes the same common model
         parts = parts_of(len(self._theta), self._num_fragments)
         serial = next(_serial)
-        number = among_survivors(w.comm, lambda comm: self._agree(comm, parts, serial))
-        # Also with a GPU, the task adds up its part of each sum in main memory.
-        prepare_few_bits(self._theta, _COMPILED_FROM)
+        # One host may have to compile the kernels while the others have them. These wait for it
+        # here, where their clocks stand still too, and not in a later step.
+        with contextlib.nullcontext() if w.comm.simulated else clock.setting_up():
+            # Also with a GPU, the task adds up its part of each sum in main memory.
+            prepare_few_bits(self._theta, _COMPILED_FROM)
+            number = among_survivors(w.comm, lambda comm: self._agree(comm, parts, serial))
         if has_room(w.params, parts):
             self._theta = self._theta.to(w.params.device)
             w.state.theta = self._theta
