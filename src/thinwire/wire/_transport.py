@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from thinwire._base import clock
 from thinwire._base.system.processes import in_forked_children
 from thinwire.cluster.spec import number_hosts
 from thinwire.errors import (
@@ -152,7 +153,7 @@ class Transport:
         self.num_endpoints = meeting.size + num_servers
         self.losses: Losses = losses
         self.max_queued = max_queued
-        self.began = time.perf_counter()  # Windows' `monotonic` moves in steps of 16 ms
+        self.began = clock.now()
         self.loop = Loop(self._loop_failed)
         absent = set(range(self.size)) - {self.rank, *meeting.sockets}
         self.gone: dict[int, str] = dict.fromkeys(sorted(absent), "absent")
@@ -214,7 +215,7 @@ class Transport:
 
     def now(self) -> float:
         """Seconds since the run began."""
-        return time.perf_counter() - self.began
+        return clock.now() - self.began
 
     # Out.
 
@@ -325,7 +326,7 @@ class Transport:
         if endpoint.rank in self.gone:
             return
         counter.messages_received += 1
-        found = (src, packet, time.perf_counter() - self.began)
+        found = (src, packet, clock.now() - self.began)
         waiter = endpoint.waiters.get(key)
         if waiter is not None and waiter.src in (src, ANY):
             del endpoint.waiters[key]
@@ -384,7 +385,7 @@ class Transport:
         counter = endpoint.meter.peers[src]
         counter.received += packet.nbytes
         counter.messages_received += 1
-        return src, packet, time.perf_counter() - self.began
+        return src, packet, clock.now() - self.began
 
     def _raise_loss(self, endpoint: Endpoint, src: int, tag: Tag) -> None:
         where = (

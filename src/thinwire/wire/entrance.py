@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import socket
-import time
 from collections.abc import Collection
 
 import msgspec
 
+from thinwire._base import clock
 from thinwire.errors import RendezvousError
 from thinwire.wire._connections import Contact
 from thinwire.wire._late_join import LateJoin
@@ -56,7 +56,7 @@ class Entrance:
             with contextlib.suppress(RendezvousError):  # it misses the call, says so and ends
                 self._attach(newcomer.rank, self._late_join.call(newcomer))
             return
-        self._transport.began = time.perf_counter() - now
+        self._transport.began = clock.now() - now
         for rank, sock in self._late_join.callers(set(living) - {0, newcomer.rank}):
             self._attach(rank, sock)
 

@@ -19,6 +19,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from thinwire._base import clock
 from thinwire._base.advice import worded
 from thinwire._base.torch_internals import DDP_IGNORED
 from thinwire.loop.base._optimizer import optimized
@@ -87,6 +88,7 @@ def release_frozen(model: nn.Module) -> list[str]:
     return kept
 
 
+@clock.setting_up()  # a search of a large heap takes as long as many steps
 def alive(module: str, name: str, beside: object = None, frozen: bool = False) -> list[Any]:
     """The objects of a class, if its module is loaded. Nothing leads from a parameter to its
     optimizer, or from an optimizer to its scheduler or wrapper, so the collector is asked.
