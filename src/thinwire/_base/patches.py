@@ -265,6 +265,11 @@ register(
     Row("transformers.TrainingArguments", "__post_init__", "to give a compared run its own folder"),
 )
 register(
+    "In the ranks of `thinwire run`",
+    Row("warnings", "showwarning", "to show each of thinwire's own warnings once on a host"),
+    Row("io.FileIO", "write", "to erase the live line before a print to the terminal"),
+)
+register(
     "In rank 0 of `thinwire run --hosts`",
     *(Row(module, names, "to see if a stopped script saves") for module, names in WRITERS.items()),
 )
