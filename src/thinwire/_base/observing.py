@@ -11,16 +11,22 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import sys
+import textwrap
 from collections.abc import Callable
 from typing import Any, ParamSpec, TypeVar
 
 from thinwire._base import log
+from thinwire._base.system.terminals import columns_of
 
-__all__ = ["LastingStream", "Observer", "explain", "is_verbose", "tell"]
+__all__ = ["LastingStream", "Observer", "explain", "is_verbose", "tell", "wrapped"]
 
 VERBOSE = "THINWIRE_VERBOSE"
 """`--verbose` sets this variable, which the ranks and their children inherit."""
+
+_INSEPARABLE = re.compile(r"(?<=\d) (?=%|(?:[µm]?s|min|h|[kMG]?(?:B|bit/s))\b)|(?<=--method) ")
+"""The space between a number and its unit, or before a method's name."""
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -29,7 +35,22 @@ T = TypeVar("T")
 def tell(text: str) -> None:
     """Print a line on the error stream, or nothing where there is none any more."""
     log.said(text)
-    LastingStream().write(f"thinwire: {text}\n")
+    LastingStream().write(wrapped(f"thinwire: {text}") + "\n")
+
+
+def wrapped(text: str) -> str:
+    """The text in rows that break between words, if the error stream is a terminal. An indented
+    line stays whole, since it is a command to be pasted, or a row of a table."""
+    width = columns_of(sys.stderr)
+    rows = []
+    for line in text.split("\n"):
+        if not width or len(line) <= width or line[0].isspace():
+            rows.append(line)
+            continue
+        joined = _INSEPARABLE.sub("\0", line)
+        parts = textwrap.wrap(joined, width, break_long_words=False, break_on_hyphens=False)
+        rows += [part.replace("\0", " ") for part in parts]
+    return "\n".join(rows)
 
 
 def explain(text: str) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from thinwire._base.observing import LastingStream
+from thinwire._base.observing import LastingStream, wrapped
 
 if TYPE_CHECKING:  # `share` prints only lines, and starts sooner without rich
     from rich.console import Console, ConsoleOptions, ConsoleRenderable, RenderResult
@@ -42,7 +42,7 @@ def printable(text: str, *, lines: bool = True, mark: str = "?") -> str:
 def say(text: str) -> None:
     """Print lines to the error stream. They may quote another machine, or a file's name."""
     if not any(relay(text) for relay in _relays):
-        LastingStream().write(f"{printable(text)}\n")
+        LastingStream().write(f"{wrapped(printable(text))}\n")
 
 
 def relay_lines(relay: Callable[[str], bool]) -> None:
