@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from typing import Self
 
-from thinwire._base import log
+from thinwire._base import live_line, log
 from thinwire._base.interrupts import handling
 from thinwire._base.printing import say
 from thinwire._base.system.processes import ProcessTree
@@ -128,6 +128,7 @@ class Ranks:
         except OSError:
             self._scratch.remove()
             raise
+        self._unwatch_terminal = live_line.watch_terminal(mailbox.folder)
 
     def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
         try:
@@ -175,6 +176,7 @@ class Ranks:
     def _kill(self) -> None:
         for tree in self._trees:
             tree.kill()
+        self._unwatch_terminal()
         clean_run_folder(self.mailbox, discard=False)
         self._scratch.remove()
         remove_abandoned()  # the folders of ranks that were killed

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from thinwire._base import log
 from thinwire._base.importing import when_imported
+from thinwire._base.live_line import filled_row
 from thinwire._base.observing import LastingStream
 from thinwire._base.patching import patch
-from thinwire._base.printing import printable
 from thinwire.share import _time
 
 if TYPE_CHECKING:  # the script has yet to import torch
@@ -101,10 +100,5 @@ class Terminal:
             self._is_drawn = False
 
     def _draw(self, text: str) -> None:
-        width = 79
-        with contextlib.suppress(OSError, ValueError):
-            # In the last column, some terminals begin a new line.
-            width = (os.get_terminal_size(sys.stderr.fileno()).columns or 80) - 1
-        # Spaces, since Windows' old console knows no escape codes.
-        self._stream.write(f"\r{printable(text, lines=False):<{width}.{width}}")
+        self._stream.write(filled_row(text))
         self._is_drawn = True
