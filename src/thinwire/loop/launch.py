@@ -63,11 +63,13 @@ class Restarting(Protocol):
 
 
 class Ending(NamedTuple):
-    """How a training has ended: its closing line, and the folder and host of its record."""
+    """How a training has ended: its summary, the folder and host of its record, and the further
+    sentences that only the log and `--verbose` show."""
 
     outcome: str
     folder: str
     host: str
+    details: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -29,7 +29,7 @@ _SPLIT = Row(
 _SERVE = Row("transformers.Trainer", "_run_epoch", "to keep the server from training")
 register("In the ranks of a split model", _SPLIT)
 register("Under `thinwire serve` and `join`", _SERVE)
-REMEDIES["_maybe_log_save_evaluate"] = "Set logging_steps to a multiple of {period}"
+REMEDIES["_maybe_log_save_evaluate"] = "Set logging_steps to {interval}"
 REMEDIES["_track_num_input_tokens"] = 'Set include_num_input_tokens_seen="no"'
 
 
