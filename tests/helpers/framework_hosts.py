@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import io
+import os
 import warnings
+from unittest import mock
 
 import pytest
 import torch
@@ -40,9 +42,11 @@ def close_to(values):
 
 
 @contextlib.contextmanager
-def said():
-    """Gives a function that returns the warnings and the lines of the error stream so far."""
+def said(verbose=True):
+    """Gives a function that returns the warnings and the lines of the error stream so far. With
+    `verbose`, those include the repeats of a warning."""
     with (
+        mock.patch.dict(os.environ, THINWIRE_VERBOSE=str(int(verbose))),
         warnings.catch_warnings(record=True, action="always") as told,
         contextlib.redirect_stderr(io.StringIO()) as lines,
     ):

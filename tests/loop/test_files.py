@@ -323,9 +323,11 @@ def test_a_request_that_races_a_collective_of_every_step_gets_the_mean(first):
 def test_advice_to_an_unedited_script_names_flags(monkeypatch):
     monkeypatch.setattr(advice, "_flags", True)
     training = Training("hook").train(6)
-    with said() as messages:
+    with said(verbose=False) as messages:
         training.hook.sharing.warn_of_own("writes its own model to a.pt", "it is late")
         torch.save(training.average, "average.pt")
+        training.hook.sharing.warn_of_own("writes its own model to b.pt", "it is late")
+        torch.save(training.average, "again.pt")  # neither gets a second warning
     tw.finish()
     own, average = messages()
     assert own.endswith("set every=N in --method so that N divides 6, or use --method ssgd")

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import sys
-import time
 from collections import Counter
 from collections.abc import Callable
 from types import FrameType
@@ -16,6 +15,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from thinwire._base import clock
 from thinwire._base.advice import worded
 from thinwire._base.observing import tell
 from thinwire.loop.core._catching_up import can_be_woken
@@ -25,7 +25,7 @@ from thinwire.loop.observer._calls import Collective
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
 from thinwire.loop.shared._sharing import Sharing
-from thinwire.methods import Method
+from thinwire.methods import Continuous, Method
 from thinwire.units import format_time
 
 _WATCHED = 20
@@ -40,7 +40,7 @@ REMEDIES = {
         "False}}"
     ),
     "_check_time_remaining": 'Give Lightning\'s Timer interval="epoch", in place of max_time',
-    "check_trigger": "Call check_trigger() only every {period} steps",
+    "check_trigger": "Call check_trigger() {seldom}",
     "torch.nn.modules.batchnorm": "Use BatchNorm in place of SyncBatchNorm",
     "trainer.connectors.logger_connector.result": (
         "In training_step, log with sync_dist=False or with on_step=False"
@@ -49,7 +49,7 @@ REMEDIES = {
     "trl.trainer.grpo_trainer": "GRPO compares the rewards of all ranks, and no setting stops that",
 }
 """By a function or the end of a module's name among the callers; the innermost counts. The
-integrations add the private names of their frameworks."""
+integrations add the private names of their frameworks. `_advice` fills the fields in."""
 
 _PASSING_ON = ("torch.", "accelerate.", "thinwire.", "lightning.fabric.", "lightning_fabric.")
 """Packages that make a collective only because their caller asks for one."""
@@ -118,10 +118,10 @@ class Waits:
         counts = between_rounds(self._loop.method, self._loop.steps) and not self._quiet
         if site := counts and _site(call.name, sys._getframe(1)):
             # NCCL only queues its work. A script that asks for no result isn't made to wait.
-            clock = time.monotonic if call.kwargs.get("async_op") else self._after_device
-            began = clock()
+            now = clock.now if call.kwargs.get("async_op") else self._after_device
+            began = now()
             result = make_call(call)
-            self._this_step.append((site, clock() - began))
+            self._this_step.append((site, now() - began))
         else:
             result = make_call(call)
         if call.name.endswith("barrier") and result is None:
@@ -131,7 +131,7 @@ class Waits:
     def _after_device(self) -> float:
         """Return the time at which the model's device has finished its queue."""
         self._loop.wait_for_device()
-        return time.monotonic()
+        return clock.now()
 
     def _after_step(self) -> None:
         """Count what came since the step before. What follows the last step costs nothing."""
@@ -139,7 +139,7 @@ class Waits:
         if self._reported or self._loop.method.traits.lockstep or self._loop.method.period == 1:
             return
         if self._began is None:
-            self._began = time.monotonic()
+            self._began = clock.now()
             return
         self._steps += 1
         self._steps_with += bool(calls)
@@ -156,13 +156,27 @@ class Waits:
         (name, place, remedy), _ = self._sites.most_common(1)[0]
         cost = ""
         if not self._loop.comm.simulated:
-            share = self._seconds / (time.monotonic() - self._began)
+            share = self._seconds / (clock.now() - self._began)
             cost = f", which took {format_time(self._seconds)} or {100 * share:.0f} % of the time"
+        method = self._loop.method
+        when = " between rounds" if _has_rounds(method) else ""
         tell(
-            f"the ranks waited for each other between rounds in {self._steps_with} of "
+            f"the ranks waited for each other{when} in {self._steps_with} of "
             f"{self._steps} steps: {self._sites.total()} collectives of torch.distributed{cost}. "
-            f"Most are {name} from {place}. {remedy.format(period=self._loop.method.period)}"
+            f"Most are {name} from {place}. {_advice(remedy, method)}"
         )
+
+
+def _has_rounds(method: Method) -> bool:
+    """Whether its ranks meet after each `period`. That of `continuous` only bounds their lead."""
+    return not isinstance(method, Continuous)
+
+
+def _advice(remedy: str, method: Method) -> str:
+    if not _has_rounds(method):
+        return remedy.format(seldom="less often", interval="a larger number of steps")
+    seldom = f"only every {method.period} steps, when a round has ended"
+    return remedy.format(seldom=seldom, interval=f"a multiple of {method.period}")
 
 
 def _site(name: str, frame: FrameType | None) -> tuple[str, str, str] | None:
@@ -179,7 +193,7 @@ def _site(name: str, frame: FrameType | None) -> tuple[str, str, str] | None:
         remedy = remedy or next(known, "")
         frame = frame.f_back
     otherwise = worded(
-        code="Make that call only every {period} steps, when a round has ended",
-        flags="If an option of the script says how often, set it to a multiple of {period}",
+        code="Make that call {seldom}",
+        flags="If an option of the script says how often, set it to {interval}",
     )
     return name, place, remedy or otherwise

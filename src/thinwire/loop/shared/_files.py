@@ -1,4 +1,4 @@
-"""Sees to it that a script's files hold the shared model, or says at each file why not.
+"""Sees to it that a script's files hold the shared model, or says once why not.
 
 Tensors are recognised by their values (`_origins.py`), so it doesn't matter how a script has named
 or derived them. A copy, cast or slice of this rank's present weights is replaced by the mean's.
@@ -23,7 +23,7 @@ from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
 from thinwire.loop.shared._model import always_equal
 from thinwire.loop.shared._origins import copied_from, resemblances
-from thinwire.loop.shared._sharing import Sharing, has_modes, warn
+from thinwire.loop.shared._sharing import Sharing, has_modes, warn_once
 from thinwire.loop.shared._writes import Item, items_in, with_tensors
 
 
@@ -34,6 +34,7 @@ class _Watch:
         sharing: None after the training.
         shared: see `SharedModel.shared`.
         outdated: whether the model has been trained further since the end.
+        said: the kinds of warnings that it has given.
         undo: takes what is to be undone when the watch is dropped.
     """
 
@@ -41,6 +42,7 @@ class _Watch:
         self.sharing: Sharing | None = sharing
         self.rank, self.shared = sharing.loop.comm.rank, sharing.model.shared
         self.outdated, self.undo = False, contextlib.ExitStack()
+        self.said: set[str] = set()
         self._modules: list[weakref.ref[torch.nn.Module]] = []
         self._shapes: Counter[torch.Size] = Counter()
         self._buffers: set[str] = set()
@@ -205,12 +207,13 @@ def _warn_of_strangers(
     for watch in watches if items else ():
         if strangers := watch.strangers(items, inside_round):
             first = f", first {strangers[0].key!r}," if strangers[0].key else ""
-            return warn(
+            return warn_once(
+                watch.said,
+                "strangers",
                 f"rank {watch.rank} writes {file}, and {len(strangers)} of its tensors{first} "
-                "resemble the weights, but are not those that the ranks have shared. With local "
-                "steps, a moving average or an earlier copy of one rank's weights differs from the "
-                f"other ranks'. With {method_words('ssgd')} all ranks have the same weights after "
-                "every step"
+                "resemble the weights, but are not the ranks' mean. A moving average or an earlier "
+                "copy follows one rank's local steps, in later files too. With "
+                f"{method_words('ssgd')} all ranks have the same weights",
             )
 
 

@@ -35,7 +35,7 @@ from torch import nn
 
 from thinwire._base.advice import method_words, worded
 from thinwire._base.fibers import inside_backward
-from thinwire._base.observing import tell
+from thinwire._base.observing import explain
 from thinwire._base.patching import substitute, this_thread
 from thinwire._base.torch_internals import version
 from thinwire.loop.base._equalize import equalize
@@ -431,15 +431,17 @@ class Sharing:
             self._said.add("mean")
             size = format_size(mean.nbytes)
             free = method.agrees_after_rounds and steps % method.period
-            tell(
+            explain(
                 f"the ranks' models differ at step {steps}, so their mean is evaluated and saved. "
                 f"That takes an exchange of {size} each time"
                 + (f"; none at multiples of {method.period} steps" if free else "")
             )
         if mean.unlike:
-            warn(
+            warn_once(
+                self._said,
+                f"unlike {mean.unlike[0]}",
                 f"at step {steps} the ranks don't share one model: only some of them have changed "
-                f"{mean.unlike[0]!r}, which no optimizer trains. Change it on all ranks alike"
+                f"{mean.unlike[0]!r}, which no optimizer trains. Change it on all ranks alike",
             )
 
     def warn_of_own(self, action: str, reason: str) -> None:
@@ -454,10 +456,12 @@ class Sharing:
             code=code if self._hooked else when_to_save(self.loop),
             flags=f"{rounds if method.agrees_after_rounds else ''}use {method_words('ssgd')}",
         )
-        warn(
+        warn_once(
+            self._said,
+            f"own model {action.split()[0]} {reason}",
             f"rank {self.loop.comm.rank} {action} at step {self.loop.steps}, because {reason}. "
-            f"Under {type(method).__name__} it differs from the other ranks' models. "
-            f"For one model, {remedy}"
+            f"Under {type(method).__name__} it differs from the other ranks' models, and that may "
+            f"happen again without a warning. For one model, {remedy}",
         )
 
     # The end.
@@ -567,6 +571,17 @@ def when_to_save(loop: Loop) -> str:
     return f"save after tw.finish(){rounds if loop.method.agrees_after_rounds else ''}"
 
 
-def warn(text: str) -> None:
-    """Give a `LocalModelWarning`, each time: a script may write one file again and again."""
+def warn_once(said: set[str], kind: str, text: str) -> None:
+    """Give a `LocalModelWarning` for the first of a kind. The log gets the others.
+
+    Args:
+        said: The kinds that this training has warned of. It is updated.
+        kind: Is equal for warnings that have one cause and one cure.
+        text: The warning.
+    """
+    if kind in said:
+        explain(text)
+        return
+    said.add(kind)
+    # Python's own memory of warnings would hide that of a further training.
     warnings.warn_explicit(f"thinwire: {text}", LocalModelWarning, "thinwire", 0)
