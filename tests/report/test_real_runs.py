@@ -9,12 +9,10 @@ from rich.console import Console
 from thinwire.errors import InputError
 from thinwire.report import Note, compare, render, svg
 from thinwire.report.html import report_html
-from thinwire.report.record import Values
+from thinwire.report.record import Step, Values
 
-OUTCOME = (
-    "2 hosts trained on 15 samples a second for 100 s: 1.50× the throughput of b alone. "
-    "2 MB were sent. Warning: it is long."
-)
+HEADLINE = "2 hosts trained for 10 s, and b alone would take about 15 s for the same samples."
+OUTCOME = f"{HEADLINE} Warning: it is long."
 
 
 def test_the_page_has_a_short_headline_the_shares_and_the_marks(make_run, make_record):
@@ -23,13 +21,29 @@ def test_the_page_has_a_short_headline_the_shares_and_the_marks(make_run, make_r
     run.notes.append(Note(run="", time=1.7, text="<b> was lost", mark="<b> lost"))
     record = make_record(run)
     page = report_html(record, compare(record))
-    assert re.search("<h1.*?>(.*)</h1>", page)[1] == "2 hosts gave 1.50× the throughput of b alone."
-    assert "They trained on 15 samples a second for 100 s. 2 MB were sent." in page
+    assert re.search("<h1.*?>(.*)</h1>", page)[1] == HEADLINE
+    assert "</h1><p>Warning: it is long.</p>" in page
     assert re.search(r"(?s)<details open>.*share of the samples.*70.%.*The numbers", page)
     assert re.findall(r">(fine stage|&lt;b&gt; lost)</text>", page)[:2] == [
         "fine stage",
         "&lt;b&gt; lost",
     ]
+
+
+def test_the_page_of_a_script_has_the_loss_and_no_internal_names(make_run, make_record):
+    run = make_run("auto", outcome=OUTCOME)
+    run.evals.clear()
+    logged = {"step_time": 0.1, "wait_share": 0.2, "bytes_per_second": 1e6}
+    run.steps[:] = [Step(run="", rank=0, step=n, time=n, loss=1.25, values=logged) for n in (1, 2)]
+    run.notes.append(Note(run="", time=1.0, text="auto chose <b>"))
+    record = make_record(run)
+    record.header.settings["verb"] = "script"
+    page = report_html(record, compare(record))
+    assert re.search(
+        r"(?s)The numbers.*>final loss<.*>1.250<.*<li>auto chose &lt;b&gt;.</li>", page
+    )
+    assert "time of a step" in page
+    assert not re.findall("|".join([*logged, "Note from", ">verb<"]), page)
 
 
 def test_ten_methods_get_ten_colours(make_run, make_record):

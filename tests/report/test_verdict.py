@@ -186,7 +186,7 @@ def test_every_machine_that_left_is_named(make_run, make_record):
     run = make_run("ddp")
     run.notes = [Note(run="r", time=0.0, text=f"desk-{i} left") for i in (1, 2)]
     record = make_record(run)
-    assert remarks(compare(record), record)[-1] == "Note from ddp seed 0: desk-1 left; desk-2 left."
+    assert remarks(compare(record), record)[-1] == "desk-1 left; desk-2 left."
 
 
 def test_a_row_between_two_tied_ones_is_tied_too(make_run, make_record):

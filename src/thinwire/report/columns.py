@@ -215,6 +215,9 @@ def columns_of(comparison: Comparison) -> list[Column]:
     columns = COLUMNS
     if comparison.by_loss:
         columns = (FINAL_LOSS, *(each for each in COLUMNS if each.key != "best_accuracy"))
+    elif comparison.target is None:  # as in a script's single run
+        meaning = "the last test loss, or without one the mean training loss of the last tenth"
+        columns = (replace(FINAL_LOSS, meaning=meaning), *COLUMNS)
     if any(len(row.seeds) > 1 for row in comparison.rows):
         columns = [
             replace(column, meaning=column.meaning + column.over_seeds) for column in columns

@@ -9,7 +9,8 @@ from __future__ import annotations
 import math
 import re
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from thinwire.report import svg
@@ -42,8 +43,12 @@ from thinwire.units import format_count, format_time
 _MOST_LINES = 8
 _LOG_FROM = 6.0
 _LOG_DECADES = 1000.0
-_GAIN = re.compile(r"(\d+ hosts) (trained on .*?): (.*× the throughput .*)")
-_SPEED = re.compile(r"(\d+ ranks?) on one host (trained on .*) for (.*)\.")
+_OWN_VALUES: dict[str, tuple[str, Callable[[float], str]]] = {
+    "step_time": ("time of a step", format_time),
+    "wait_share": ("share of the time spent waiting", percent),
+    "bytes_per_second": ("Mbit/s sent", lambda rate: f"{8 * rate / 1e6:.3g}"),
+}
+"""The titles and units of what thinwire logs for every script."""
 
 
 def report_html(record: Record, comparison: Comparison) -> str:
@@ -117,7 +122,7 @@ def record_page(template: str, record: Record, **values: Any) -> str:
         commands=[shlex.join(each.command) for each in record.headers],
         is_single=len(record.runs) == 1,
         size=f"{len(record.runs)} run{'s' * (len(record.runs) != 1)}, {format_count(lines)} lines",
-        settings=_flat(record.header.settings),
+        settings=_shown_settings(record.header.settings),
         by_method=_method_settings(record),
         **(topology(cluster) if cluster else {}),
         **values,
@@ -125,14 +130,10 @@ def record_page(template: str, record: Record, **values: Any) -> str:
 
 
 def _headline(comparison: Comparison) -> tuple[str, str]:
-    """The verdict. Of a script's closing line it is only what the run gained, beside the rest."""
+    """The verdict, and what follows it. Of a script's summary, it is only the first sentence."""
     if not comparison.outcome:
         return verdict(comparison), ""
     first, *rest = re.split(r"(?<=\.) ", comparison.outcome, maxsplit=1)
-    if (gain := _GAIN.fullmatch(first)) is not None:
-        first, rest = f"{gain[1]} gave {gain[3]}", [f"They {gain[2]}.", *rest]
-    elif (speed := _SPEED.fullmatch(first)) is not None:
-        first, rest = f"{speed[1]} {speed[2]}.", [f"That took {speed[3]} on one host.", *rest]
     return first, " ".join(rest)
 
 
@@ -157,6 +158,12 @@ def _facts(record: Record, comparison: Comparison) -> dict[str, Any]:
         **(compared if len(record.runs) > 1 else {}),
         "parameters": " or ".join(map(format_count, sizes)),
     }
+
+
+def _shown_settings(settings: Mapping[str, Any]) -> dict[str, str]:
+    """Those of a script's own run only repeat its command and its method's settings."""
+    is_own_run = settings.get("verb") == "script"
+    return {} if is_own_run else _flat(settings)
 
 
 def _method_settings(record: Record) -> dict[str, str]:
@@ -279,6 +286,10 @@ def _logged_of(run: RunRecord) -> dict[str, dict[str, list[tuple[float, float]]]
             about, name = split_name(key)
             if math.isfinite(value):
                 found.setdefault(name, {}).setdefault(about or who, []).append((line.time, value))
+    if "loss" in found:  # the other workers log theirs as a value, and worker 0 with its step
+        for line in run.steps:
+            if math.isfinite(line.loss):
+                found["loss"].setdefault(f"worker {line.rank}", []).append((line.time, line.loss))
     return found
 
 
@@ -289,5 +300,9 @@ def _logged_charts(record: Record) -> Iterator[tuple[Run, list[Chart], int]]:
             curves = [Curve.through(who, sorted(by[who])) for who in sorted(by)[:_MOST_LINES]]
             x = Axis.along(curves, f"{run.start.mode} time", format_time)
             y = Axis.around([value for curve in curves for value in curve.mean])
-            charts = chart_pair(curves, None, x, y, (260, 220), name=name)
+            title = name
+            if name in _OWN_VALUES:
+                title, words = _OWN_VALUES[name]
+                y = replace(y, words=words)
+            charts = chart_pair(curves, None, x, y, (260, 220), name=title)
             yield run.start, charts, len(by) - len(curves)

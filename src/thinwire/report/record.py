@@ -202,8 +202,10 @@ class End(msgspec.Struct, tag_field="kind", tag="end", kw_only=True):
     samples, in a script's real run. Where there are servers, `commits`
     is how often each has sent them a tensor, `staleness` how many other models they had given out
     meanwhile, on average, and `stalest` at most. `nodes` names the workers of a run that they
-    joined as it went, and replaces `Run.nodes`. `outcome` is the closing line of a script's run:
-    whether the other hosts helped.
+    joined as it went, and replaces `Run.nodes`. `outcome` is the summary of a script's run:
+    whether the other hosts helped. Its figures are `training_time`, from the first forward pass to
+    the last step, and `time_alone`, which the fastest host would take for the same samples. Each is
+    0 where the summary lacks it.
 
     `joules` is per node, of a real run per host; empty where nothing measures or states power.
     `energy_source` says whether a real run's are "measured" or "estimated", `sensors` has the
@@ -241,6 +243,8 @@ class End(msgspec.Struct, tag_field="kind", tag="end", kw_only=True):
     energy_notes: list[str] = []
     nodes: list[str] = []
     outcome: str = ""
+    training_time: float = 0.0
+    time_alone: float = 0.0
 
 
 Line: TypeAlias = (

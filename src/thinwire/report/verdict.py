@@ -330,7 +330,9 @@ def _note_remarks(record: Record) -> list[str]:
             text += f"; {len(own) - _MOST_NOTES} more in the record"
         rest = len(where) - 1
         more = f"{rest} more run{'s' if rest > 1 else ''}"
-        if not rest:
+        if len(record.runs) == 1:
+            told.append(f"{text}.")
+        elif not rest:
             told.append(f"Note from {where[0]}: {text}.")
         elif all(each in own for _, each in found):
             told.append(f"Note from {where[0]} and {more}: {text}.")
