@@ -335,6 +335,7 @@ def torchrun(words: Sequence[str], link: str, folder: Path, logs: Sequence[Path]
         try:
             for rank, log in enumerate(logs):
                 env = os.environ | {"HF_HOME": str(folder / f"cache{rank}")}
+                env["THINWIRE_VERBOSE"] = "1"  # the table names the settings that `auto` chose
                 command = [*launcher, f"--node-rank={rank}", *words]
                 with log.open("w") as output:
                     streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}

@@ -79,7 +79,8 @@ def make(run: Run, data: Path, log: Path) -> Row:
             command = ["taskset", "-c", str(core), sys.executable, *words]
             output = second_output if host and run.way == "auto" else first_output
             streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
-            env = _environment(run, host, lab)
+            # The results keep all of thinwire's lines, with the settings that `auto` chose.
+            env = _environment(run, host, lab) | {"THINWIRE_VERBOSE": "1"}
             started.append(lab.start_on(host, command, cwd=home, env=env, **streams))
         if run.uneven:  # from here on, so that the hosts begin together
             while "training begins" not in log.read_text() and started[0].poll() is None:

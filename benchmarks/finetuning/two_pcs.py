@@ -73,7 +73,7 @@ def together(folder: Path, steps: int, scenario: str) -> tuple[float, float]:
         output = first.stdout.read()
         second.wait(60)
     print(*(line for line in output.splitlines() if "hosts trained" in line), file=sys.stderr)
-    return _number(r"seconds: (\S+)", output), _number(r"([\d.]+)× the", output)
+    return _number(r"seconds: (\S+)", output), _number(r"([\d.]+)× as long", output)
 
 
 def _thinwire(core: int) -> list[str]:

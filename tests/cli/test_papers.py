@@ -138,7 +138,8 @@ def alone(tmp_path_factory):
 @pytest.mark.slow
 @pytest.mark.distributed
 @pytest.mark.parametrize("name", ON_SCRIPTS)
-def test_a_line_trains_an_unedited_script(name, ddp, tmp_path):
+def test_a_line_trains_an_unedited_script(name, ddp, tmp_path, monkeypatch):
+    monkeypatch.setenv("THINWIRE_VERBOSE", "1")
     saved, reported, output = train(LINES[name], tmp_path)
     assert f"trains with {LINES[name].split()[-2].partition(':')[0]}" in output
     assert ("assigns the loader's batches" in output) == (name in BY_SPEED)
@@ -170,7 +171,7 @@ def test_the_form_for_sgd_fails_that_test_and_says_so(ddp, tmp_path):
     assert saved > 1.04 * ddp[0]
     assert reported == pytest.approx(saved, rel=0.1)
     assert len(re.findall(r"SettingsWarning: .*Take --method gtopk:\S*select=updates", output)) == 1
-    assert re.search("DDP would have sent .*B. Warning: GTopK selects from grad.* Report: ", output)
+    assert re.search("trained for .*s. Warning: GTopK selects from grad.* Report: ", output)
     assert "Warning: GTopK selects from gradients" in (tmp_path / "out/report.html").read_text()
 
 

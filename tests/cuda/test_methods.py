@@ -183,7 +183,11 @@ def test_two_hosts_train_under_tls_and_the_script_still_sees_nccl(tmp_path):
     first, joiner = (Pc(tmp_path, name, torch=True) for name in ("first", "joiner"))
     first.write({"train.py": UNEDITED.replace("WORLD.name()", "WORLD.name(), dist.get_backend()")})
     try:
-        joiner.join(first.host("--processes", 1, "train.py"), "--processes", 1).ends_with(0)
+        joiner.join(
+            first.host("--processes", 1, "train.py", env={"THINWIRE_VERBOSE": "1"}),
+            "--processes",
+            1,
+        ).ends_with(0)
         first.ends_with(0, "gloo and NCCL can't encrypt")
     finally:
         first.stop()

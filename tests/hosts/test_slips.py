@@ -58,7 +58,8 @@ def test_a_misplaced_flag_gets_the_command_to_type(line, cure):
 
 @pytest.mark.slow
 @pytest.mark.distributed
-def test_two_runs_say_what_they_gained_and_are_reported_together(pc):
+def test_two_runs_say_what_they_gained_and_are_reported_together(pc, monkeypatch):
+    monkeypatch.setenv("THINWIRE_VERBOSE", "1")
     pc.start("run", "--processes", 2, "--method", "ddp", "--out", "a", "two.py", "--parts=auto")
     pc.ends_with(0, "--parts stands after two.py")
     assert re.search(r"step 4\d of 50, .* left, loss 2.5\n", pc.output), pc.output
@@ -68,7 +69,7 @@ def test_two_runs_say_what_they_gained_and_are_reported_together(pc):
     pc.ends_with(0, "DDP would have sent about 2 MB.")  # 25 steps of 40 kB, in both directions
     assert "stands after" not in pc.output
     page = (pc.folder / "b/report.html").read_text()
-    assert re.search(r">2 ranks trained on \S+ samples a second.</h1><p>That took", page)
+    assert re.search(r">2 ranks on one host trained for [\d.]+ m?s.</h1>", page)
     workers = json.loads((pc.folder / "b/summary.json").read_text())["workers"]
     assert [worker["share"] for worker in workers] == [0.25, 0.75]
 

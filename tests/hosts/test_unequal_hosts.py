@@ -99,8 +99,8 @@ def test_the_faster_host_gets_more_of_ddps_batch_by_default(pcs, habit):
     assert max(end["errors"][30:]) < 1e-12
     for pc in pcs:
         assert "the ranks' batches have 48 and 16 samples from step" in pc.output
-        assert re.search(r"shares of the samples were 7\d % and 2\d %", pc.output)
     page = (pcs[0].folder / "out/report.html").read_text()
+    assert re.search(r"shares of the samples were 7\d % and 2\d %", page)
     assert "48 and 16 samples" in page
     assert "shares of the samples" in page
 

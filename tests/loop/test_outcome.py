@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 
-from thinwire.loop.record._outcome import Counters, Host, aligned, closing_line, progress_line
+from thinwire.loop.record._outcome import Counters, Host, aligned, progress_line, summarize
 from thinwire.loop.record._progress import Progress
 from thinwire.wire.meter import Meter
 
@@ -14,6 +14,7 @@ def rank(steps, step_time, elapsed, warm_up=0.0, batch=10, sent=0):
     first = step_time + warm_up
     return Counters(
         samples=steps * batch,
+        steps=steps,
         elapsed=elapsed,
         busy=steps * step_time + warm_up,
         first_samples=batch,
@@ -22,13 +23,29 @@ def rank(steps, step_time, elapsed, warm_up=0.0, batch=10, sent=0):
     )
 
 
+def closing_line(hosts, **facts):
+    return summarize(hosts, **facts).verdict
+
+
 def test_the_gain_is_over_the_fastest_host_whichever_rank_it_has():
     # Alone, b would take 150 steps of 1 s.
     hosts = [Host("a", [rank(50, 2, 100, sent=10**6)]), Host("b", [rank(100, 1, 100, sent=10**6)])]
-    assert closing_line(hosts) == (
-        "2 hosts trained on 15 samples a second for 100 s: 1.50× the throughput of b alone. "
+    summary = summarize(hosts)
+    assert (summary.seconds, summary.seconds_alone) == (100, 150)
+    assert summary.verdict == (
+        "2 hosts trained for 100 s, and b alone would take about 2 min 30 s for the same samples, "
+        "1.50× as long."
+    )
+    assert summary.details == (
+        "The ranks trained on 15 samples a second. "
         "The ranks' shares of the samples were 33 % and 67 %. 2 MB were sent."
     )
+
+
+def test_steps_of_which_thinwire_takes_a_good_part_give_no_speed_up():
+    verdict = closing_line([Host(name, [rank(1000, 0.004, 4)]) for name in "ab"])
+    assert "a alone would take at most about 8 s" in verdict
+    assert "×" not in verdict
 
 
 def test_more_samples_are_not_passed_off_as_saved_time():
@@ -36,7 +53,7 @@ def test_more_samples_are_not_passed_off_as_saved_time():
     fixed = closing_line(hosts, same_samples=False)
     assert "saved no time: a alone would take about 40 s for these steps, and 80 s for all" in fixed
     assert "×" not in fixed
-    assert "only if the script takes fewer steps" in closing_line(hosts, same_samples=None)
+    assert "only if the script takes fewer steps" in summarize(hosts, same_samples=None).details
 
 
 def test_a_warm_up_is_paid_once_by_a_host_alone():
@@ -46,12 +63,12 @@ def test_a_warm_up_is_paid_once_by_a_host_alone():
 
 def test_the_ranks_of_a_host_add_up():
     hosts = [Host("a", [rank(100, 1, 100)] * 2), Host("b", [rank(100, 1, 100)])]
-    assert "1.50× the throughput of a alone" in closing_line(hosts)
+    assert "a alone would take about 2 min 30 s for the same samples, 1.50×" in closing_line(hosts)
 
 
 def test_a_host_that_did_not_help_is_named():
     hosts = [Host("a", [rank(100, 1, 400)]), Host("b", [rank(100, 4, 400)])]
-    assert "0.50× the throughput of a alone. b did not help: a waited 75 %" in closing_line(hosts)
+    assert "0.50× as long. b did not help: a waited 75 %" in closing_line(hosts)
 
 
 def test_no_gain_is_claimed_on_one_host_or_after_one_step():
@@ -60,19 +77,29 @@ def test_no_gain_is_claimed_on_one_host_or_after_one_step():
     assert "too short" in closing_line([Host(name, [Counters()]) for name in "ab"])
 
 
-def test_an_unknown_length_and_a_host_not_yet_heard_of_are_left_out():
-    hosts = [Host("a", [rank(10, 1, 20)]), Host("b", [Counters()])]
-    assert progress_line(10, 0, -5.0, hosts) == "step 10; a does 100 % and waits 50 %"
+def progress_of_a_joiner(first_hosts_counters):
+    comm = mock.Mock(rank=1, size=2, hosts=None, meter=Meter(), lost=(), poll=lambda *_: None)
+    progress = Progress(comm, mock.Mock(comm=comm, servers=[], length=lambda: 0))
+    progress._names = ["a", "b"]
+    progress._first_step = 1, 1.0
+    progress._counters = [first_hosts_counters, rank(10, 1, 20)]
+    return progress._describe(10, 20.0)
+
+
+def test_an_unknown_length_is_left_out_and_so_is_the_share_until_all_hosts_are_heard():
+    assert progress_of_a_joiner(Counters()) == "step 10"
+    assert progress_of_a_joiner(rank(1, 1, 1)) == "step 10"
+    assert progress_of_a_joiner(rank(30, 0.5, 20)) == "step 10; b does 25 % and waits 50 %"
 
 
 def test_a_single_host_has_no_share_of_the_work():
-    assert progress_line(10, 0, 0.0, [Host("a", [rank(10, 1, 20)] * 2)]) == "step 10"
+    assert progress_line(10, 0, 0.0, [Host("a", [rank(10, 1, 20)] * 2)], 0) == "step 10"
 
 
 def test_a_silent_link_doesnt_credit_the_other_host_with_all_the_work():
     before, now = rank(10, 1, 10), rank(11, 1, 500)
     own, other = aligned([now, rank(10, 1, 10)], 0, [rank(5, 1, 5), before])
-    assert "a does 50 %" in progress_line(11, 0, 0.0, [Host("a", [own]), Host("b", [other])])
+    assert "a does 50 %" in progress_line(11, 0, 0.0, [Host("a", [own]), Host("b", [other])], 0)
 
 
 def test_planning_is_no_part_of_a_machines_time_alone_and_a_servers_bytes_count():

@@ -159,13 +159,24 @@ def test_a_higher_loss_is_announced_with_its_cause_and_what_to_do(within, beyond
     assert "loss" not in advise(within).announcement
     advice = advise(beyond)
     assert cause in advice.warning
-    assert 'use method="ssgd" or method="lags" if the loss matters' in advice.warning
+    assert advice.warning.endswith('take exact gradients with method="ssgd".')
     assert advice.warning in advice.announcement
 
 
 def test_exact_gradients_and_an_unknown_length_get_no_warning():
     assert not advise(replace(PAIR, step_times=(1.0,) * 16, exchange=0.01, steps=3)).warning
     assert not advise(replace(PAIR, steps=None)).warning
+
+
+def test_the_brief_choice_fits_two_rows_and_its_warnings_are_lines_of_their_own():
+    advice = advise(
+        replace(PAIR, step_times=(12.3, 1.23), exchange=123.0, rate=0.3, by_speed=False)
+    )
+    choice, warning, fewer = advice.briefly("auto chose", ["desktop", "laptop"], 1.25e6)
+    assert choice.startswith("auto chose local steps")
+    assert (len(choice) < 180, "method" in choice, "10 Mbit/s" in choice) == (True, False, True)
+    assert warning[1:] == advice.warning[1:]
+    assert fewer.endswith("try laptop alone.")
 
 
 def test_the_announcement_says_if_one_machine_is_about_as_fast():

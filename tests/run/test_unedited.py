@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from thinwire.report import read_record
-from thinwire.units import parse_size
+from thinwire.units import parse_size, parse_time
 from thinwire.wire.store import host_store
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow]
@@ -106,13 +106,13 @@ print('SAVED')
 LOCAL = "localsgd:every=8"
 
 
-def ranks(folder, script, *words, size=2, hosts=False):
+def ranks(folder, script, *words, size=2, hosts=False, verbose=True):
     """Run `thinwire run WORDS` as the ranks of one host; returns their exit codes and output."""
     (folder / "t.py").write_text(COMMON + script)
     store = host_store("127.0.0.1")
     place = {"WORLD_SIZE": size, "LOCAL_WORLD_SIZE": size, "MASTER_ADDR": "127.0.0.1"}
     place |= {"MASTER_PORT": store.port, "TORCHELASTIC_USE_AGENT_STORE": True}
-    place |= {"TORCHELASTIC_RUN_ID": "none"}
+    place |= {"TORCHELASTIC_RUN_ID": "none", "THINWIRE_VERBOSE": int(verbose)}
     started = []
     for rank in range(size):
         own = {k: str(v) for k, v in (place | {"RANK": rank, "LOCAL_RANK": rank}).items()}
@@ -296,7 +296,7 @@ def test_a_scripts_exception_is_shown_as_its_own_and_ends_the_other_rank(tmp_pat
 
 TALKS_SOON = """
 from thinwire.loop.record import _progress
-_progress._FIRST_LINE = _progress._SEND = 0.0
+_progress._FIRST_LINE = _progress._NEXT_LINE = _progress._SEND = 0.0
 """
 
 
@@ -310,25 +310,62 @@ def test_every_host_says_how_it_goes_and_whether_it_helped(tmp_path, flags, labe
     assert codes == [0, 0], output
     (run,) = read_record(tmp_path / "out").runs
     assert (run.start.label, run.start.nodes, run.end.samples) == (label, ["a", "b"], 184)
-    assert re.match(r"2 hosts trained on \S+ samples a second .* of [ab] alone", run.end.outcome)
+    assert re.match(r"2 hosts trained for .* and [ab] alone would take", run.end.outcome)
     page = (tmp_path / "out/report.html").read_text()
-    speed, gain, rest = re.match(r"2 hosts (.*?): (.*? alone.) (.*)", run.end.outcome).groups()
-    assert f">2 hosts gave {gain}</h1><p>They {speed}. {html.escape(rest)}" in page
+    assert f">{html.escape(run.end.outcome.partition('. ')[0])}" in page
+    assert re.search(r"(?s)>final loss<.* were sent", page)
     for rank, where in enumerate(["Report: out/report.html", "The report is on a, in "]):
         lines = (tmp_path / f"log-{rank}").read_text()
         assert "a and b have met; the link carries about" in lines
         assert f"t.py trains with {label.replace(':', ' ')} on 2 ranks" in lines
-        assert re.search(rf"step 2(, loss [\d.]+)?; .*{'ab'[rank]} does [\d.]+ % and waits", lines)
-        assert ("auto chose" in lines) == (label == "auto")
+        assert re.search(rf"step \d+(, loss [\d.]+)?; {'ab'[rank]} does [\d.]+ % and waits", lines)
+        assert "does 100 %" not in lines
+        assert ("auto chose --method" in lines) == (label == "auto")
+        assert "\r" not in lines
         assert lines.splitlines()[-1].startswith(f"thinwire: {run.end.outcome} {where}")
+
+
+COMPILES_LONG = """
+from thinwire._base import clock, compiling
+from thinwire.methods import _stream
+real_clock, waits = clock.perf_counter_ns, []
+clock.perf_counter_ns = lambda: real_clock() + len(waits) * 10**14
+def takes_a_day(call): return lambda *args: waits.append(call) or call(*args)
+def no_kernels(module): raise ImportError(module)
+_stream._COMPILED_FROM = 1
+if rank == 1:
+    compiling._import_kernels = takes_a_day(no_kernels)
+else:  # it has its kernels, and waits for the other rank
+    compiling._import_kernels = no_kernels
+    _stream.Stream._agree = takes_a_day(_stream.Stream._agree)
+atexit.register(lambda: print("days:", len(waits)))
+"""
+
+
+def test_no_clock_counts_the_compiling_and_the_summary_has_the_records_figures(tmp_path):
+    script = SLOW_LINK + COMPILES_LONG + DDP
+    codes, output = ranks(tmp_path, script, "--out", "out", "t.py", hosts=True)
+    assert codes == [0, 0], output
+    assert output.count("days: 1") == 2
+    end = read_record(tmp_path / "out").runs[0].end
+    times = [end.training_time, end.time_alone, end.time, *(sum(x.values()) for x in end.phases)]
+    assert all(0 < seconds < 10**4 for seconds in times), times  # a tenth of one such day
+    printed = output.splitlines()
+    summaries = [line for line in printed if line.startswith(f"thinwire: {end.outcome}")]
+    assert len(summaries) == 2
+    figures = [parse_time(x) for x in re.findall(r"[\d.]+ [µm]?s\b", end.outcome)]
+    assert figures[:2] == pytest.approx([end.training_time, end.time_alone], rel=0.05)
+    assert "took another 27 h" in end.outcome
 
 
 def test_a_quiet_run_keeps_the_scripts_own_method_and_prints_only_its_closing_line(tmp_path):
     script = "import thinwire as tw\ntrain(*tw.distribute(net, optimizer, method='localsgd'))"
-    codes, output = ranks(tmp_path, TALKS_SOON + script, "--quiet", "t.py", hosts=True)
+    codes, output = ranks(
+        tmp_path, TALKS_SOON + script, "--quiet", "t.py", hosts=True, verbose=False
+    )
     assert codes == [0, 0], output
     lines = [line for line in output.splitlines() if line.startswith("thinwire:")]
-    assert [line.split(" on ")[0] for line in lines] == ["thinwire: 2 hosts trained"] * 2
+    assert [line.split(" for ")[0] for line in lines] == ["thinwire: 2 hosts trained"] * 2
     (page,) = tmp_path.glob("runs/run-*/report.html")
     assert read_record(page).runs[0].start.label == "localsgd"
 

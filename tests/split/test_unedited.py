@@ -52,6 +52,7 @@ def rank_of(rank, size, root, method, *words):
 
     os.chdir(root)
     os.environ |= {"XDG_CACHE_HOME": str(root / "cache"), "LOCAL_RANK": str(rank)}
+    os.environ["THINWIRE_VERBOSE"] = "1"
     with contextlib.redirect_stderr(io.StringIO()) as printed:
         if method == "none":
             del os.environ["RANK"], os.environ["WORLD_SIZE"], os.environ["LOCAL_RANK"]

@@ -11,13 +11,13 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import harmonic_mean
 from typing import Any
 
 from thinwire._base.advice import method_words
-from thinwire.units import format_time
+from thinwire.units import format_rate, format_time
 
 AS_FAST = 1.1
 """Exact gradients are taken if their step is at most this many times that of `continuous`."""
@@ -311,8 +311,8 @@ class Advice:
         else:
             return ""
         return (
-            f"{cause}, the loss may end more than {TOLERANCE:g} % above DDP's: use "
-            f"{method_words('ssgd')} or {method_words('lags')} if the loss matters more than time."
+            f"{cause}, the loss may end more than {TOLERANCE:g} % above DDP's. If the loss "
+            f"matters more than time, take exact gradients with {method_words('ssgd')}."
         )
 
     @property
@@ -328,23 +328,46 @@ class Advice:
             fastest: what the fastest machine is called, if not by its rank.
         """
         choice = f"{opening} {self.best.arguments}: {self._reason()}."
-        return " ".join(filter(None, [choice, self.warning, self._fewer(fastest)]))
+        return " ".join(filter(None, [choice, self.warning, self._fewer(lambda _: fastest)]))
+
+    def briefly(self, opening: str, host_names: Sequence[str], link_rate: float) -> list[str]:
+        """As `announce`, for a user who knows no method's name. Each warning is a line of its own.
+
+        Args:
+            opening: the words before the way.
+            host_names: the name of each rank's host; empty if they are unknown.
+            link_rate: bytes a second; 0 if unknown.
+        """
+        way = "exact gradients, as in DDP"
+        if self.best.method == "continuous":
+            way = "local steps with continuous averaging"
+        choice = (
+            f"{opening} {way}: a step takes {self._step_words()}, and exchanging all gradients "
+            f"takes {format_time(self.situation.exchange)}"
+        )
+        if link_rate:
+            choice += f" at {format_rate(link_rate)}"
+        fewer = self._fewer(lambda rank: host_names[rank] if host_names else "")
+        return [line[0].lower() + line[1:] for line in (choice, self.warning, fewer) if line]
+
+    def _step_words(self) -> str:
+        times = self.situation.step_times
+        if max(times) > AS_FAST * min(times):
+            return f"{format_time(min(times))} to {format_time(max(times))}"
+        return format_time(max(times))
 
     def _reason(self) -> str:
-        times = self.situation.step_times
-        if len(times) == 1:
+        if len(self.situation.step_times) == 1:
             return "there is one machine"
-        step = format_time(max(times))
-        if max(times) > AS_FAST * min(times):
-            step = f"{format_time(min(times))} to {step}"
         return (
-            f"a step takes {step} and a full exchange {format_time(self.situation.exchange)}; "
-            f"this way the link takes {100 * self.best.waiting / self.best.step_time:.0f} % of the "
-            "time"
+            f"a step takes {self._step_words()} and a full exchange "
+            f"{format_time(self.situation.exchange)}; this way the link takes "
+            f"{100 * self.best.waiting / self.best.step_time:.0f} % of the time"
         )
 
-    def _fewer(self, fastest: str) -> str:
-        """A sentence if one machine, or one host with its ranks, is about as fast by the clock."""
+    def _fewer(self, name_of: Callable[[int], str]) -> str:
+        """A sentence if one machine, or one host with its ranks, is about as fast by the clock.
+        `name_of` gives the name of a rank's machine, or ""."""
         if self.best.machines == 1:
             return ""
         batch_times = _batch_times_alone(self.situation)
@@ -353,7 +376,7 @@ class Advice:
         if speedup > _LITTLE:
             return ""
         verdict = "would be faster" if speedup < 1 else "would be almost as fast"
-        machine = fastest or f"that of rank {rank}"
+        machine = name_of(rank) or f"that of rank {rank}"
         return f"One machine {verdict} on the same samples: try {machine} alone."
 
 

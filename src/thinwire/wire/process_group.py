@@ -24,7 +24,7 @@ import msgspec
 import torch.distributed as dist
 from torch.distributed import PrefixStore, TCPStore  # pyright: ignore[reportPrivateImportUsage]
 
-from thinwire._base.observing import tell
+from thinwire._base.observing import explain, tell
 from thinwire.errors import RendezvousError, nearest
 from thinwire.wire._address import (
     ANY_PORT,
@@ -127,7 +127,9 @@ def agree(
         os.environ.setdefault("GLOO_ENABLE_STORE_V2_API", "1")
     if speaks and choice.backend and size > 1:
         taken = "thinwire's own connections" if choice.backend == WIRE else choice.backend
-        tell(f"torch.distributed runs on {taken}, because {choice.reason}")
+        # With TLS that is the usual way. Otherwise the script may not get the backend it names.
+        say = explain if offer.tls and choice.backend == WIRE else tell
+        say(f"torch.distributed runs on {taken}, because {choice.reason}")
     if choice.backend != WIRE:
         if speaks and offer.tls:
             tell(

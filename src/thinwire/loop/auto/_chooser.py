@@ -29,6 +29,7 @@ from thinwire.loop.core._schedulers import peak_of
 from thinwire.loop.core._steps import rules_for
 from thinwire.loop.core._timing import StepTimer
 from thinwire.loop.hooks._base import open_hooks
+from thinwire.loop.record._journal import say
 from thinwire.methods import SSGD, Auto, Continuous, Method, load_method
 from thinwire.methods._fitting import Facts, fitted
 from thinwire.methods._stream import rounds_of
@@ -143,7 +144,7 @@ class Chooser:
             is_undecided &= isinstance(method, Auto | SSGD) or chooses_pace(method)
             self.pending = is_undecided or self._comm.size == 1
             if isinstance(self._asked, Auto) and not self.pending:
-                self._say(f"auto resumes with the checkpoint's method, {saved}")
+                self._say(f"auto resumes with the checkpoint's method, {saved}", [])
         self._is_reviewing = False
         if not self.pending:
             self._stop_loading()
@@ -240,20 +241,31 @@ class Chooser:
         if self._merge_obstacle:
             self._tell_of_obstacle()
             return
+        text = ""
+        brief: list[str] = []
         if isinstance(self._asked, Auto):
             is_further = any(not other.pending for other in self._beside())
             opening = "for a further model, auto chose" if is_further else "auto chose"
             text = self._with_settings(advice).announce(opening)
+            brief = self._briefly(advice, opening, is_link_new=False)
         elif situation.by_speed:
             text = f"faster ranks take more steps, which is up to {gain:.1f} times as fast."
-        else:
-            text = ""
         obstacle = self._division.step_obstacle
         if gain >= _UNEVEN and obstacle and self._wants_speed:
             hint = obstacle.remedy or f"this script keeps equal steps, because {obstacle.reason}"
-            text += f" Steps by speed would be {gain:.1f} times as fast: {hint}."
+            benefit = f"by speed would be {gain:.1f} times as fast: {hint}."
+            text += f" Steps {benefit}"
+            brief.append(f"steps {benefit}")
         if text:
-            self._say(text.strip())
+            self._say(text.strip(), brief)
+
+    def _briefly(self, advice: Advice, opening: str, is_link_new: bool) -> list[str]:
+        journal = self._first.journal
+        if journal is None:
+            return advice.briefly(opening, [], 0.0)
+        # On one host, all ranks have the same name.
+        names = journal.host_names if len(set(journal.host_names)) > 1 else []
+        return advice.briefly(opening, names, 0.0 if is_link_new else journal.link_rate)
 
     @property
     def _wants_speed(self) -> bool:
@@ -261,10 +273,13 @@ class Chooser:
         return self._asked.pace != "equal" and self._division.mode is not Mode.UNEQUAL_BATCHES
 
     def _tell_of_obstacle(self) -> None:
-        method = method_words("ssgd", **settings_of(self._first.method))
+        settings = settings_of(self._first.method)
+        cause = f"{self._merge_obstacle}, and would undo each average of local steps"
+        way = "gradients in 16 bits" if "compress" in settings else "exact gradients, as in DDP"
         self._say(
-            f"auto chose {method}: {self._merge_obstacle}, and would undo each average of local "
-            "steps. All ranks keep one model, and every step exchanges all gradients."
+            f"auto chose {method_words('ssgd', **settings)}: {cause}. All ranks keep one model, "
+            "and every step exchanges all gradients.",
+            [f"auto chose {way}: {cause}"],
         )
 
     def _with_settings(self, advice: Advice) -> Advice:
@@ -445,7 +460,7 @@ class Chooser:
             self._say(
                 "the ranks' gradients keep pulling in different directions, as when their data "
                 "differ. Local steps may then end 10 % and more above DDP's loss. Mix the data "
-                f"among the ranks, or start again with {method_words('ssgd')}"
+                f"among the ranks, or take exact gradients with {method_words('ssgd')}"
             )
         method = self._first.method
         times = [report.step_time for report in reports]
@@ -472,9 +487,11 @@ class Chooser:
         elif advice and self._first.method != method:
             opening = f"after step {self._first.steps} {self._cause}, so"
             if method.exact:
-                self._say(self._with_settings(advice).announce(f"{opening} auto changes to"))
+                opening += " auto changes to"
+                brief = self._briefly(advice, opening, is_link_new=True)
+                self._say(self._with_settings(advice).announce(opening), brief)
             else:
-                self._say(f"{opening} faster ranks take more steps")
+                self._say(f"{opening} faster ranks take more steps", [])
 
     def _watch_rounds(self) -> None:
         """Say when the rounds of `continuous` have grown long. Each rank counts them by itself."""
@@ -489,11 +506,11 @@ class Chooser:
             self._say(
                 f"by step {steps} the link allows only one average in {length:.0f} steps, so the "
                 f"loss may end more than {TOLERANCE:g} % above DDP's. Use a faster link, or "
-                f"{method_words('ssgd')} if the loss matters more than time"
+                f"exact gradients with {method_words('ssgd')} if the loss matters more than time"
             )
 
-    def _say(self, text: str) -> None:
-        self._first.say(text)
+    def _say(self, text: str, brief: Sequence[str] | None = None) -> None:
+        say(text, self._comm, self._first.journal, brief)
 
 
 def _endpoints() -> list[Comm]:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, TypeAlias
 import torch
 from torch import nn
 
-from thinwire._base.observing import tell
+from thinwire._base.observing import explain, tell
 from thinwire._base.rounding import round_alike, rounding, rounding_warning
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.collectives._surviving import broadcast_to_survivors
@@ -181,7 +181,8 @@ def send_missing(control: Control | Channel, missing: Missing) -> None:
             if speaks and (channel.now() - last_line >= PROGRESS_EVERY or done == total):
                 last_line = channel.now()
                 took = format_time(last_line - began)
-                tell(f"sent {format_size(done)} of {format_size(total)} in {took}")
+                say = tell if last_line - began >= PROGRESS_EVERY else explain  # nobody has waited
+                say(f"sent {format_size(done)} of {format_size(total)} in {took}")
         for tensor, copy in zip(group.values(), dense, strict=True):
             if copy is not tensor and channel.rank in ranks:
                 tensor.copy_(copy)

@@ -14,7 +14,8 @@ from typing import Any, Protocol, TypeAlias
 import torch
 from torch import nn
 
-from thinwire._base.observing import LastingStream, tell
+from thinwire._base import log
+from thinwire._base.observing import LastingStream, is_verbose, tell
 from thinwire._base.torch_internals import tree_leaves
 from thinwire.errors import InputError
 from thinwire.loop.launch import current_launch
@@ -86,6 +87,23 @@ class Training:
     timed: bool = True
 
 
+@dataclass(frozen=True, kw_only=True)
+class Summary:
+    """How a training under `thinwire run` has gone. Any other training has an empty one.
+
+    Args:
+        verdict: The sentences that every host prints.
+        details: Further ones for the report and the log.
+        seconds: The time that the training has taken; 0 if unknown.
+        seconds_alone: The time that the fastest host would take for the same samples; 0 if unknown.
+    """
+
+    verdict: str = ""
+    details: str = ""
+    seconds: float = 0.0
+    seconds_alone: float = 0.0
+
+
 def method_name(method: str | Method) -> str:
     """A method's name on the command line, or else that of its class."""
     known = {cls: key for key, cls in (METHODS | {"auto": Auto}).items()}
@@ -150,10 +168,9 @@ class Sink(ABC):
 
     @abstractmethod
     def end(
-        self, steps: int, own_steps: int, samples: int, outcome: str = "",
-        shares: Sequence[float] = (),
-    ) -> None:  # fmt: skip
-        """All has gone well, and `outcome` is the closing line. All ranks call. May block.
+        self, steps: int, own_steps: int, samples: int, summary: Summary, shares: Sequence[float]
+    ) -> None:
+        """All has gone well. All ranks call. May block.
 
         With steps by speed, this rank's `own_steps` differ from the training's `steps`. `shares`
         has each rank's share of the samples, under `thinwire run`.
@@ -197,9 +214,8 @@ class VirtualSink(Sink):
         self._comm.note(text)
 
     def end(
-        self, steps: int, own_steps: int, samples: int, outcome: str = "",
-        shares: Sequence[float] = (),
-    ) -> None:  # fmt: skip
+        self, steps: int, own_steps: int, samples: int, summary: Summary, shares: Sequence[float]
+    ) -> None:
         """See `Sink`: the clock server sees it."""
 
     def fail(self, error: BaseException, steps: int) -> None:
@@ -209,12 +225,15 @@ class VirtualSink(Sink):
 class Reporting(Protocol):
     """Prints a training's progress on every host; see `_progress.py`."""
 
+    host_names: list[str]
+    link_rate: float
+
     def count(self, samples: float) -> None: ...
     def aside(self) -> contextlib.AbstractContextManager[None]: ...
     def stepped(self, step: int) -> None: ...
     def see_loss(self, loss: float) -> None: ...
-    def note(self, text: str) -> None: ...
-    def end(self, warnings: Sequence[str], is_handed_over: bool) -> str: ...
+    def repeat(self, lines: Sequence[str]) -> None: ...
+    def end(self, warnings: Sequence[str], is_handed_over: bool) -> Summary: ...
     def shares(self) -> list[float]: ...
     def stop(self) -> None: ...
 
@@ -281,11 +300,22 @@ class Journal:
         if self._progress is not None:
             self._progress.count(samples * share)
 
-    def note(self, text: str) -> None:
-        """Record a remark that rank 0 has printed, and repeat it on the other hosts."""
+    @property
+    def host_names(self) -> list[str]:
+        """The name of each rank's host, under `thinwire run`."""
+        return [] if self._progress is None else self._progress.host_names
+
+    @property
+    def link_rate(self) -> float:
+        """Bytes a second between the hosts, as `thinwire run` has timed them at first; or 0."""
+        return 0.0 if self._progress is None else self._progress.link_rate
+
+    def note(self, text: str, printed: Sequence[str] | None = None) -> None:
+        """Record a remark, and repeat on the other hosts what rank 0 has `printed` for it. By
+        default that is the remark itself."""
         self._sink.note(text)
         if self._progress is not None:
-            self._progress.note(text)
+            self._progress.repeat([text] if printed is None else printed)
 
     def mark(self, text: str, ago: float) -> None:
         """See `Sink`."""
@@ -366,9 +396,9 @@ class Journal:
         for warning in warnings:
             self._sink.note(warning)
         progress = self._progress
-        outcome = "" if progress is None else progress.end(warnings, self.is_handed_over)
+        summary = Summary() if progress is None else progress.end(warnings, self.is_handed_over)
         shares = [] if progress is None else progress.shares()
-        self._sink.end(self.steps, self._own_steps, round(self._samples), outcome, shares)
+        self._sink.end(self.steps, self._own_steps, round(self._samples), summary, shares)
 
     def fail(self, error: BaseException) -> None:
         """The loop has ended by an error. Doesn't raise: that error is what matters."""
@@ -384,12 +414,24 @@ class Journal:
         self._write()
 
 
-def say(text: str, comm: Comm, journal: Journal | None) -> None:
-    """Print a line on each host, and record it. All ranks call."""
+def say(text: str, comm: Comm, journal: Journal | None, brief: Sequence[str] | None = None) -> None:
+    """Print a line on each host, and record it. All ranks call.
+
+    Args:
+        text: The line.
+        comm: This rank's endpoint.
+        journal: That of the training, if it has one.
+        brief: The lines, if any, that `thinwire run` prints in its place without `--verbose`.
+    """
+    lines: Sequence[str] = [text]
+    if brief is not None and current_launch().record is not None and not is_verbose():
+        log.said(text)
+        lines = brief
     if comm.rank == 0 and not isinstance(comm, RemoteComm):
-        tell(text)  # the virtual cluster prints the record's notes itself
+        for line in lines:
+            tell(line)  # the virtual cluster prints the record's notes itself
     if journal is not None:
-        journal.note(text)
+        journal.note(text, lines)
 
 
 def num_samples(batch: Any) -> int:

@@ -6,17 +6,26 @@ which it neither waited nor exchanged. The first step is counted apart, because 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 import msgspec
 
+from thinwire.loop.record._journal import Summary
 from thinwire.report.words import join_words, percent_words, size_words, time_words
 
 _HELPS = 1.05
 """A smaller gain is within the error of the estimate."""
 
+_SHORT_STEP = 0.02
+"""Seconds. thinwire's own Python takes about 2 ms of a step, which a lone host would save and the
+counters can't tell from the script's. With shorter steps, that would fake a speed-up."""
+
 _SAME_BYTES = 0.1
+
+_FELT_SETUP = 2.0
+"""Seconds. Loading kernels that are compiled already takes less, and isn't worth a sentence."""
 
 
 class Counters(msgspec.Struct, kw_only=True):
@@ -24,6 +33,7 @@ class Counters(msgspec.Struct, kw_only=True):
 
     Attributes:
         samples: that it has trained on. A stage of a split counts its share of each sample.
+        steps: of its own optimizer.
         elapsed: seconds.
         busy: those seconds in which it did what it would also do alone.
         first_samples, first_busy: the same for the first step.
@@ -32,6 +42,7 @@ class Counters(msgspec.Struct, kw_only=True):
     """
 
     samples: float = 0.0
+    steps: int = 0
     elapsed: float = 0.0
     busy: float = 0.0
     first_samples: float = 0.0
@@ -64,6 +75,12 @@ class Host:
         elapsed = sum(rank.elapsed for rank in self.ranks)
         return max(0.0, 1 - sum(rank.busy for rank in self.ranks) / elapsed) if elapsed else 0.0
 
+    @property
+    def step_time(self) -> float:
+        """Seconds of a rank's mean step after its first, without waiting and exchanging."""
+        steps = sum(rank.steps - 1 for rank in self.ranks)
+        return sum(rank.busy - rank.first_busy for rank in self.ranks) / max(steps, 1)
+
     def seconds_alone(self, samples: float) -> float:
         """Seconds in which it would train on so many samples by itself; infinite if unknown."""
         rate = sum(rank.rate_alone for rank in self.ranks)
@@ -82,36 +99,46 @@ def aligned(counters: Sequence[Counters], rank: int, history: Iterable[Counters]
 
 
 def progress_line(
-    step: int, length: int, seconds_left: float, hosts: Sequence[Host], loss: float | None = None
+    step: int,
+    length: int,
+    seconds_left: float,
+    hosts: Sequence[Host],
+    own: int,
+    loss: float | None = None,
 ) -> str:
-    """The step, the time left, the loss, and each host's share of the work and its waiting.
+    """The step, the time left, the loss, and one host's share of the work and its waiting.
+
+    Args:
+        step: The steps done.
+        length: The steps of the whole training; 0 if they are unknown.
+        seconds_left: Until the last of those.
+        hosts: The counters of all hosts; none while some are unknown.
+        own: The index of the host that prints the line.
+        loss: The latest, if any is known.
 
     >>> fast = Counters(samples=60, elapsed=10, busy=9)
     >>> slow = Counters(samples=20, elapsed=10, busy=10)
-    >>> progress_line(40, 100, 15.0, [Host("a", [fast]), Host("b", [slow])], 1.5)
-    'step 40 of 100, 15 s left, loss 1.5; a does 75 % and waits 10 %, b does 25 % and waits 0 %'
+    >>> progress_line(40, 100, 15.0, [Host("a", [fast]), Host("b", [slow])], 0, 1.5)
+    'step 40 of 100, 15 s left, loss 1.5; a does 75 % and waits 10 %'
     """
-    place = f"step {step}"
+    text = f"step {step}"
     if step <= length:
-        place += f" of {length}, {_duration(seconds_left)} left"
+        text += f" of {length}, {time_words(float(math.ceil(seconds_left)))} left"
     if loss is not None:
-        place += f", loss {loss:.4g}"
-    total = sum(host.rate for host in hosts) or 1.0
-    shares = [
-        f"{host.name} does {percent_words(host.rate / total)} "
-        f"and waits {percent_words(host.waiting)}"
-        for host in hosts
-        if host.rate and hosts[1:]  # a single host has nobody to be compared with
-    ]
-    return "; ".join(filter(None, [place, ", ".join(shares)]))
+        text += f", loss {loss:.4g}"
+    if len(hosts) > 1:  # a single host has nobody to be compared with
+        host = hosts[own]
+        share = percent_words(host.rate / sum(other.rate for other in hosts))
+        text += f"; {host.name} does {share} and waits {percent_words(host.waiting)}"
+    return text
 
 
-def closing_line(
+def summarize(
     hosts: Sequence[Host],
     is_split: bool = False,
     same_samples: bool | None = True,
     has_lost: bool = False,
-) -> str:
+) -> Summary:
     """Whether the other hosts helped, and what they sent.
 
     Args:
@@ -122,38 +149,57 @@ def closing_line(
     """
     ranks = [rank for host in hosts for rank in host.ranks]
     samples, seconds = sum(rank.samples for rank in ranks), max(rank.elapsed for rank in ranks)
-    sent = f"{size_words(sum(rank.sent for rank in ranks))} were sent."
+    details = f"{size_words(sum(rank.sent for rank in ranks))} were sent."
     if not (is_split or has_lost):
-        sent = f"{_shares_words(ranks)}{sent}"
+        details = f"{_shares_words(ranks)}{details}"
     fastest = min(hosts, key=lambda host: host.seconds_alone(samples))
     alone = fastest.seconds_alone(samples)
     if not seconds or alone == float("inf"):
-        return f"The training was too short to be timed. {sent}"
-    speed = f"{_number(samples / seconds)} samples a second for {_duration(seconds)}"
+        return Summary(verdict="The training was too short to be timed.", details=details)
+    trained = f"trained for {_duration(seconds)}"
+    details = f"The ranks trained on {_number(samples / seconds)} samples a second. {details}"
     if len(hosts) == 1:
-        return f"{len(ranks)} rank{'s' * (len(ranks) > 1)} on one host trained on {speed}. {sent}"
-    gain, fits = alone / seconds, ", if the model fitted there" * is_split
-    text = (
-        f"{len(hosts)} hosts trained on {speed}: {gain:.2f}× the "
-        f"throughput of {fastest.name} alone{fits}."
-    )
+        verdict = f"{len(ranks)} rank{'s' * (len(ranks) > 1)} on one host {trained}."
+        return Summary(verdict=verdict, details=details, seconds=seconds)
+    gain = alone / seconds
     if same_samples is False:
         own_samples = samples * len(fastest.ranks) / len(ranks)
-        text = (
-            f"{len(hosts)} hosts trained on {speed}. The script fixes its steps, so they added "
-            f"samples and saved no time: {fastest.name} alone would take about "
+        verdict = (
+            f"{len(hosts)} hosts {trained}. The script fixes its steps, so they added samples and "
+            f"saved no time: {fastest.name} alone would take about "
             f"{_duration(fastest.seconds_alone(own_samples))} for these steps, and "
             f"{_duration(alone)} for all {_number(samples)} samples."
         )
-    elif same_samples is None and gain >= _HELPS:
-        text += " That saves time only if the script takes fewer steps than on one host."
+    else:
+        verdict = f"{len(hosts)} hosts {trained}, and {fastest.name} alone would take "
+        fits = ", if the model fitted there" * is_split
+        if fastest.step_time < _SHORT_STEP and gain >= _HELPS:
+            verdict += (
+                f"at most about {_duration(alone)} for the same samples{fits}. Steps of "
+                f"{time_words(fastest.step_time)} are too short to tell the speed-up."
+            )
+        else:
+            verdict += f"about {_duration(alone)} for the same samples, {gain:.2f}× as long{fits}."
+    if same_samples is None and gain >= _HELPS:
+        details += " The hosts save time only if the script takes fewer steps than on one host."
     if gain < _HELPS and not has_lost:
         others = join_words([host.name for host in hosts if host is not fastest])
-        text += (
+        verdict += (
             f" {others} did not help{' the speed' * is_split}: {fastest.name} waited "
             f"{percent_words(fastest.waiting)} of the time."
         )
-    return f"{text} {sent}"
+    return Summary(verdict=verdict, details=details, seconds=seconds, seconds_alone=alone)
+
+
+def setup_words(setup: float, seconds: float) -> str:
+    """The time for which the training's clock has stood still, if a user would miss it.
+
+    >>> setup_words(18.0, 30.0), setup_words(0.5, 3.0), setup_words(18.0, 3600.0)
+    (' Setting thinwire up took another 18 s.', '', '')
+    """
+    if setup < max(_FELT_SETUP, (_HELPS - 1) * seconds):
+        return ""
+    return f" Setting thinwire up took another {_duration(setup)}."
 
 
 def ddps_bytes_words(ranks: Sequence[Counters], gradient_bytes: int) -> str:
@@ -177,13 +223,14 @@ def _shares_words(ranks: Sequence[Counters]) -> str:
     return f"The ranks' shares of the samples were {join_words(shares)}. "
 
 
-def untimed_line(ranks: Sequence[Counters]) -> str:
-    """The closing line of a training whose exchanges thinwire didn't see."""
+def summarize_untimed(ranks: Sequence[Counters]) -> Summary:
+    """The summary of a training whose exchanges thinwire didn't see."""
     samples, seconds = sum(rank.samples for rank in ranks), max(rank.elapsed for rank in ranks)
-    return (
+    verdict = (
         f"{len(ranks)} ranks trained on {_number(samples)} samples in {_duration(seconds)}. The "
         "script's own hook sent the gradients, so the speed-up and the bytes are unknown."
     )
+    return Summary(verdict=verdict, seconds=seconds)
 
 
 def _number(value: float) -> str:

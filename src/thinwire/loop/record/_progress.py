@@ -1,5 +1,6 @@
 """What every host prints while `thinwire run` trains, from the counters of all ranks.
 
+A terminal gets one line that is redrawn, and a pipe gets that line now and then.
 Each rank sends its counters to the others every few seconds, and reads theirs when it prints. No
 rank waits for these messages before the training has ended.
 """
@@ -11,28 +12,31 @@ import copy
 import math
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 
 import msgspec
 import torch
 
 from thinwire._backend.connections import METER
-from thinwire._base.observing import tell
+from thinwire._base import clock, live_line, log
+from thinwire._base.observing import explain, tell
 from thinwire._base.printing import printable
 from thinwire.loop.base._links import time_all_reduce
 from thinwire.loop.launch import Ending, current_launch
 from thinwire.loop.observer._calls import Collective
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
-from thinwire.loop.record._journal import Training
+from thinwire.loop.record._journal import Summary, Training
 from thinwire.loop.record._outcome import (
     Counters,
     Host,
     aligned,
-    closing_line,
     ddps_bytes_words,
     progress_line,
-    untimed_line,
+    setup_words,
+    summarize,
+    summarize_untimed,
 )
 from thinwire.loop.record._recording import host_name
 from thinwire.report.words import join_words
@@ -41,8 +45,14 @@ from thinwire.units import format_rate, format_time
 from thinwire.wire._survivors import lost_ranks
 from thinwire.wire.sockets import SocketComm
 
-_FIRST_LINE, _NEXT_LINE, _SEND = 10.0, 30.0, 4.0
-"""Seconds until the first line, between two lines, and between two messages of a rank."""
+_FIRST_LINE, _NEXT_LINE, _SEND = 10.0, 30.0, 2.0
+"""Seconds until a pipe's first line, from there to its second, and between two messages of a rank.
+Each further pause between two lines is twice as long, up to `_LONGEST_PAUSE`."""
+
+_LONGEST_PAUSE = 300.0
+
+_REDRAW = 0.5
+"""Seconds between two states of a terminal's line."""
 
 _PROBE_BYTES = 4 << 20
 """The link's speed is extrapolated to an exchange of this size, from a quarter of it at most."""
@@ -93,6 +103,10 @@ class Progress:
     Args:
         comm: this rank's endpoint.
         training: what is counted.
+
+    Attributes:
+        host_names: the name of each rank's host.
+        link_rate: bytes a second on the slowest link between the hosts; 0 if it wasn't timed.
     """
 
     def __init__(self, comm: SocketComm, training: Training):
@@ -112,16 +126,23 @@ class Progress:
         self._first_step: tuple[int, float] | None = None
         self._traffic = [_Traffic(training)]
         self._losses: list[float] = []
+        self._loss: float | None = None
+        self._setup_before = 0.0
+        self.host_names: list[str] = []
+        self.link_rate = 0.0
         self._sent_before = 0
         self._planning = 0.0
         self._print_at, self._send_at = _FIRST_LINE, 0.0
+        self._pause = _NEXT_LINE
+        self._draw_at = 0.0
         self._listening = contextlib.ExitStack()
 
     def start(self, folder: str) -> list[str]:
         """Learn the run folder, and time the link. Returns the name of each rank's host. All ranks
         call. Blocks."""
         by_rank = share(self._comm, [host_name(), folder], "progress names")
-        names = [printable(by_rank[ranks[0]][0], lines=False) for ranks in self._hosts]
+        self.host_names = [printable(name, lines=False) for name, _ in by_rank]
+        names = [self.host_names[ranks[0]] for ranks in self._hosts]
         self._names = [
             f"{name} (rank {ranks[0]})" if names.count(name) > 1 else name
             for name, ranks in zip(names, self._hosts, strict=True)
@@ -129,7 +150,9 @@ class Progress:
         self._folder = printable(by_rank[0][1])
         if len(self._hosts) > 1 and self._names not in _met:
             _met.append(self._names)
-            self._say(f"{join_words(self._names)} have met; {self._time_link()}")
+            link = self._time_link()
+            if self._speaks:
+                explain(f"{join_words(self._names)} have met; {link}")
         self._sent_before = self._sent()
         for event in observer.collective, observer.buffers:
             self._listening.callback(event.listen(Listener.RECORD, self._on_collective))
@@ -151,9 +174,10 @@ class Progress:
         meter.left_out.received += meter.received - received
         meter.left_out.messages_sent += meter.messages_sent - messages
         rate = 2 * (count - 1) / count * _PROBE_BYTES / max(seconds - latency, 1e-6)
+        self.link_rate = float(f"{8 * rate:.2g}") / 8
         return (
             f"the {'slowest ' * (count > 2)}link carries about "
-            f"{format_rate(float(f'{rate:.2g}'))}, "
+            f"{format_rate(self.link_rate)}, "
             f"and a small exchange takes {format_time(float(f'{latency:.2g}'))}"
         )
 
@@ -180,7 +204,9 @@ class Progress:
 
     def count(self, samples: float) -> None:
         """A training forward pass of so many samples begins."""
-        self._start = self._start or self._clock()
+        if self._start is None:
+            self._start = self._clock()
+            self._setup_before = clock.setup_seconds()
         self._counters[self._comm.rank].samples += samples
 
     def stepped(self, step: int) -> None:
@@ -188,6 +214,7 @@ class Progress:
         if self._start is None:
             return
         own, (now, lost) = self._counters[self._comm.rank], self._clock()
+        own.steps += 1
         own.elapsed = now - self._start[0]
         own.busy = own.elapsed - (lost - self._start[1])
         if self._first_step is None:
@@ -198,22 +225,50 @@ class Progress:
             self._send_at = own.elapsed + _SEND
             self._send(own)
             self._receive(wait=False)
-        if own.elapsed >= self._print_at and step > self._first_step[0]:
-            self._print_at = own.elapsed + _NEXT_LINE
-            self._receive(wait=False)
-            step_time = (own.elapsed - self._first_step[1]) / (step - self._first_step[0])
-            gone = lost_ranks(self._comm)
-            counters = [Counters() if r in gone else x for r, x in enumerate(self._counters)]
-            hosts = self._by_host(aligned(counters, self._comm.rank, self._history))
-            hosts = hosts if self._training.timed else []
-            length = self._training.length() if self._leads_host else 0
-            loss = sum(self._losses) / len(self._losses) if self._losses else None
+        if step > self._first_step[0] and self._speaks:
+            self._show(step, own.elapsed)
+
+    @property
+    def _speaks(self) -> bool:
+        return self._leads_host and not current_launch().quiet
+
+    def _show(self, step: int, elapsed: float) -> None:
+        is_due = elapsed >= self._print_at
+        if not is_due and (elapsed < self._draw_at or not live_line.is_possible()):
+            return
+        self._draw_at = elapsed + _REDRAW
+        line = self._describe(step, elapsed)
+        is_drawn = live_line.draw(f"thinwire: {line}")
+        if not is_due:
+            return
+        self._print_at = elapsed + self._pause
+        self._pause = min(2 * self._pause, _LONGEST_PAUSE)
+        if is_drawn:
+            log.said(line)
+        else:
+            tell(line)
+
+    def _describe(self, step: int, elapsed: float) -> str:
+        assert self._first_step is not None
+        self._receive(wait=False)
+        step_time = (elapsed - self._first_step[1]) / (step - self._first_step[0])
+        length = self._training.length()
+        if self._losses:
+            self._loss = sum(self._losses) / len(self._losses)
             self._losses = []
-            self._say(progress_line(step, length, (length - step) * step_time, hosts, loss))
+        gone = lost_ranks(self._comm)
+        counters = [Counters() if r in gone else x for r, x in enumerate(self._counters)]
+        counters = aligned(counters, self._comm.rank, self._history)
+        # A first step mostly warms up, and a rank that hasn't been heard yet would count as idle.
+        is_known = all(x.rate_alone for r, x in enumerate(counters) if r not in gone)
+        hosts = self._by_host(counters) if is_known and self._training.timed else []
+        own = next(index for index, ranks in enumerate(self._hosts) if self._comm.rank in ranks)
+        return progress_line(step, length, (length - step) * step_time, hosts, own, self._loss)
 
     def see_loss(self, loss: float) -> None:
         """Note a loss of this rank. A line gives the mean of those since the line before."""
-        self._losses.append(loss)
+        if self._speaks:
+            self._losses.append(loss)
 
     def _send(self, own: Counters) -> None:
         own.sent = self._sent() - self._sent_before
@@ -238,17 +293,14 @@ class Progress:
             for name, ranks in zip(self._names, self._hosts, strict=True)
         ]
 
-    def note(self, text: str) -> None:
-        """Repeat on the other hosts what rank 0 has printed."""
-        if self._comm.rank:
-            self._say(text)
+    def repeat(self, lines: Sequence[str]) -> None:
+        """Print on the other hosts what rank 0 has printed."""
+        if self._comm.rank and self._speaks:
+            for line in lines:
+                tell(line)
 
-    def _say(self, text: str) -> None:
-        if self._leads_host and not current_launch().quiet:
-            tell(text)
-
-    def end(self, warnings: Sequence[str] = (), is_handed_over: bool = False) -> str:
-        """Return the closing line, and give it to the launcher with the warnings. All ranks call.
+    def end(self, warnings: Sequence[str] = (), is_handed_over: bool = False) -> Summary:
+        """Return the summary, and give it to the launcher with the warnings. All ranks call.
         Blocks."""
         self.stop()
         own = self._counters[self._comm.rank]
@@ -259,20 +311,28 @@ class Progress:
         self._send(own)
         self._receive(wait=True)
         if is_handed_over:
-            return ""
+            return Summary()
+        summary = self._summarize()
+        if self._start is not None:
+            setup = setup_words(clock.setup_seconds() - self._setup_before, summary.seconds)
+            summary = replace(summary, verdict=summary.verdict + setup)
+        if self._leads_host:
+            verdict = " ".join([summary.verdict, *warnings])
+            current_launch().on_end(Ending(verdict, self._folder, self._names[0], summary.details))
+        return summary
+
+    def _summarize(self) -> Summary:
+        if not self._training.timed:
+            return summarize_untimed(self._counters)
         is_split = self._training.method == "split"
         same_samples = is_split or current_launch().same_samples()
         has_lost = bool(lost_ranks(self._comm))
-        line = closing_line(self._by_host(self._counters), is_split, same_samples, has_lost)
-        if not (is_split or has_lost) and self._first_step is not None:
-            gradient_bytes = sum(traffic.gradient_bytes for traffic in self._traffic)
-            line += ddps_bytes_words(self._counters, gradient_bytes)
-        line = line if self._training.timed else untimed_line(self._counters)
-        if self._leads_host:
-            current_launch().on_end(
-                Ending(" ".join([line, *warnings]), self._folder, self._names[0])
-            )
-        return line
+        summary = summarize(self._by_host(self._counters), is_split, same_samples, has_lost)
+        if is_split or has_lost or self._first_step is None:
+            return summary
+        gradient_bytes = sum(traffic.gradient_bytes for traffic in self._traffic)
+        details = summary.details + ddps_bytes_words(self._counters, gradient_bytes)
+        return replace(summary, details=details)
 
     def shares(self) -> list[float]:
         """Each rank's share of the samples, once the training has ended."""
@@ -280,7 +340,9 @@ class Progress:
         return [each.samples / total for each in self._counters] if total else []
 
     def stop(self) -> None:
-        """Leave torch.distributed as it was."""
+        """Leave torch.distributed and the terminal as they were."""
+        if self._speaks:
+            live_line.erase()
         self._listening.close()
         if self in summarizing:
             summarizing.remove(self)

@@ -29,7 +29,7 @@ from thinwire.energy.ranks import RankMeter, energy_fields
 from thinwire.errors import InputError
 from thinwire.loop.base._control import Control
 from thinwire.loop.launch import current_launch
-from thinwire.loop.record._journal import Asked, Sink, Training, method_name
+from thinwire.loop.record._journal import Asked, Sink, Summary, Training, method_name
 from thinwire.methods import Method
 from thinwire.report import Line, Note, Recorder, Run, RunView
 from thinwire.report.heading import header
@@ -169,9 +169,8 @@ class RankSink(Sink):
         """See `Sink`: nothing."""
 
     def end(
-        self, steps: int, own_steps: int, samples: int, outcome: str = "",
-        shares: Sequence[float] = (),
-    ) -> None:  # fmt: skip
+        self, steps: int, own_steps: int, samples: int, summary: Summary, shares: Sequence[float]
+    ) -> None:
         """See `Sink`."""
         self._results(own_steps, samples)
         del self._params  # what is logged later needs no parameters
@@ -331,15 +330,16 @@ class RootSink(RankSink):
             self._draw(self._events.flush)
 
     def end(
-        self, steps: int, own_steps: int, samples: int, outcome: str = "",
-        shares: Sequence[float] = (),
-    ) -> None:  # fmt: skip
+        self, steps: int, own_steps: int, samples: int, summary: Summary, shares: Sequence[float]
+    ) -> None:
         """See `Sink`."""
         self._end_time = self._time()  # before the others are waited for
         results = self._results(own_steps, samples)
+        if summary.details:
+            self._record.note(self._end_time, summary.details)
         text = _counted(results[0]) if self._comm.size > 1 else ""
         if text:
-            self._record.note(self._end_time, text)
+            self._record.note(self._end_time, f"On rank 0, {text}")
         readings = [each.energy for each in results if each.energy is not None]
         self._write_end(
             results,
@@ -347,7 +347,9 @@ class RootSink(RankSink):
             samples=sum(each.samples for each in results),
             shares=list(shares),
             digest=results[0].digest,
-            outcome=outcome,
+            outcome=summary.verdict,
+            training_time=summary.seconds,
+            time_alone=summary.seconds_alone,
             agree=not self._should_agree or len({each.digest for each in results} - {""}) <= 1,
             **(energy_fields(readings) if len(readings) == self._comm.size else {}),
         )
@@ -396,11 +398,11 @@ def _digest(params: Sequence[torch.Tensor]) -> str:
 
 def _counted(own: RankResult) -> str:
     """The wire's own count beside the interface's."""
-    meter = f"meter {size_words(own.totals.sent)} sent"
+    meter = f"thinwire counted {size_words(own.totals.sent)} sent"
     if own.interface is None:
         return f"{meter}; the interface's own counters can't be read here"
     name, sent, received = own.interface
     return (
-        f"{meter}, interface {name} {size_words(sent)} sent and {size_words(received)} received "
-        "meanwhile, by all programs"
+        f"{meter}, and interface {name} {size_words(sent)} sent and {size_words(received)} "
+        "received meanwhile, by all programs"
     )

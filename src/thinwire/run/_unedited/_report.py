@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from thinwire._base.folders import claim_folder
-from thinwire._base.observing import Observer, tell
+from thinwire._base.observing import Observer, explain, tell
 from thinwire.errors import InputError
 from thinwire.loop import rank
 from thinwire.loop.launch import Ending
@@ -47,6 +47,8 @@ class RunReport:
             last = self.endings[-1]
             self.endings[-1] = last._replace(outcome=f"{last.outcome} {warning}")
         for ending in self.endings:
+            if ending.details:
+                explain(ending.details)
             if not self._is_root:
                 where = f"on {ending.host}, in {ending.folder}"
                 tell(f"{ending.outcome} The report is {where}")

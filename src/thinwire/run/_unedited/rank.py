@@ -20,8 +20,8 @@ import msgspec
 import torch.distributed as dist
 from torch import nn
 
-from thinwire._base import log
-from thinwire._base.observing import tell
+from thinwire._base import live_line, log
+from thinwire._base.observing import explain
 from thinwire._base.parts import Parts, parse_rank_parts
 from thinwire._base.patching import patch, substitute
 from thinwire.errors import (
@@ -55,6 +55,7 @@ from thinwire.run._unedited._rescue import Rescue
 from thinwire.run._unedited._starting import Start
 from thinwire.run._unedited._stopping import Stopping
 from thinwire.run._unedited._updates import watch_updates
+from thinwire.run._unedited._warnings import show_warnings_once
 from thinwire.run._unedited.children import (
     Handover,
     keep_launchers_here,
@@ -262,6 +263,8 @@ class _Watch:
         if mailbox.log_file:
             log.attach(mailbox.log_file, f"rank {mailbox.rank}")
             log.hide_answers()
+        live_line.watch_terminal(mailbox.folder)
+        show_warnings_once(mailbox.folder)
         self._program, self._request, self._handover = program, request, handover
         self._spec = MethodSpec.parse(request.method or "auto")
         self.started, self._steps, self._pid = False, 0, os.getpid()
@@ -319,7 +322,7 @@ class _Watch:
             log.note_environment()
         leads_host = local_rank(rank()) == 0
         if not self.started and leads_host and size() > 1 and not self._request.quiet:
-            tell(f"{self._program.name} trains with {self._label(model)} on {size()} ranks")
+            explain(f"{self._program.name} trains with {self._label(model)} on {size()} ranks")
         self.started = True
         for undo in self._watching:
             undo()
