@@ -265,7 +265,8 @@ def _begin(
     check_method(chosen, model, size())
     if samples is not None:
         _check_samples(samples, chosen)
-    if size() > 1 and not isinstance(chosen, Auto):
+    # `continuous` averages as often as the link allows, and warns by itself of long rounds.
+    if size() > 1 and not isinstance(chosen, Auto | Continuous):
         warn_of_lora(chosen, model)
     rules = rules_for(chosen, accumulate, clipping, non_finite)
     for group in optimizer.param_groups:
