@@ -84,7 +84,8 @@ class Script:
         self.model = model or network()
         self.ddp, self.steps = DistributedDataParallel(self.model), 0
         self.optimizer = optimizer([p for p in self.model.parameters() if p.requires_grad], lr=0.05)
-        self.hook = tw.ddp_hook(self.ddp, method=method, every=EVERY, deadline=60)
+        settings = {} if method == "continuous" else {"every": EVERY}
+        self.hook = tw.ddp_hook(self.ddp, method=method, deadline=60, **settings)
 
     def train(self, steps, after=lambda: None):
         self.ddp.train()

@@ -239,6 +239,15 @@ def test_a_scripts_own_collectives_are_counted_once():
         assert all(part in text for text in costs(told) for part in expected)
 
 
+def test_continuous_has_no_rounds_to_which_the_advice_could_refer():
+    with said() as told:
+        Script("continuous").train(30, lambda: all_reduce(torch.ones(1)))
+        tw.finish()
+    assert len(costs(told)) == (not tw.rank())
+    for text in costs(told):
+        assert (text.endswith("Make that call less often"), "round" in text) == (True, False)
+
+
 def test_a_collective_is_timed_until_the_device_has_done_it(monkeypatch):
     """NCCL returns at once. Here a step leaves 5 s in the device's queue, a collective 2 s."""
     now, queued = [0.0], [0.0]
@@ -253,9 +262,7 @@ def test_a_collective_is_timed_until_the_device_has_done_it(monkeypatch):
         queued[0] += 5.0
         dist.reduce(torch.ones(1))
 
-    monkeypatch.setattr(
-        "thinwire.loop.hooks._waits.time", SimpleNamespace(monotonic=lambda: now[0])
-    )
+    monkeypatch.setattr("thinwire.loop.hooks._waits.clock", SimpleNamespace(now=lambda: now[0]))
     monkeypatch.setattr("thinwire.loop.core._loop.Loop.wait_for_device", wait_for_device)
     monkeypatch.setattr(dist, "reduce", reduce)
     with said() as told:

@@ -12,13 +12,14 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import os
 import socket
 import ssl
 import time
 from collections.abc import Sequence
 from typing import Any
 
-from thinwire._base.observing import tell
+from thinwire._base.observing import explain, tell
 from thinwire._base.system import sockets
 from thinwire.wire._invitations.invitation import fingerprint_of
 from thinwire.wire.keys import make_keys, pinning_tls
@@ -68,7 +69,9 @@ class _Cost:
         share = self._seconds / (now - self._since)
         if share > _LIMITING and not self._has_told:
             self._has_told = True
-            tell(
+            # The ranks of a host share its processor and its link, so one speaks for all.
+            say = tell if os.environ.get("LOCAL_RANK", "0") == "0" else explain
+            say(
                 f"encryption limits the speed: the network has waited for it {share:.0%} of the "
                 "time. If you trust the network, start the run with --no-tls"
             )

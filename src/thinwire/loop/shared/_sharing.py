@@ -460,8 +460,8 @@ class Sharing:
             self._said,
             f"own model {action.split()[0]} {reason}",
             f"rank {self.loop.comm.rank} {action} at step {self.loop.steps}, because {reason}. "
-            f"Under {type(method).__name__} it differs from the other ranks' models, and that may "
-            f"happen again without a warning. For one model, {remedy}",
+            "It differs from the other ranks' models, and that may happen again without a "
+            f"warning. For one model, {remedy}",
         )
 
     # The end.
