@@ -77,12 +77,13 @@ def test_no_gain_is_claimed_on_one_host_or_after_one_step():
     assert "too short" in closing_line([Host(name, [Counters()]) for name in "ab"])
 
 
-def progress_of_a_joiner(first_hosts_counters):
+def progress_of_a_joiner(first_hosts_counters, earlier=()):
     comm = mock.Mock(rank=1, size=2, hosts=None, meter=Meter(), lost=(), poll=lambda *_: None)
     progress = Progress(comm, mock.Mock(comm=comm, servers=[], length=lambda: 0))
     progress._names = ["a", "b"]
     progress._first_step = 1, 1.0
     progress._counters = [first_hosts_counters, rank(10, 1, 20)]
+    progress._earlier.extend(earlier)
     return progress._describe(10, 20.0)
 
 
@@ -90,6 +91,12 @@ def test_an_unknown_length_is_left_out_and_so_is_the_share_until_all_hosts_are_h
     assert progress_of_a_joiner(Counters()) == "step 10"
     assert progress_of_a_joiner(rank(1, 1, 1)) == "step 10"
     assert progress_of_a_joiner(rank(30, 0.5, 20)) == "step 10; b does 25 % and waits 50 %"
+
+
+def test_the_share_is_that_of_the_last_seconds():
+    earlier = [[rank(5, 1, 10), rank(5, 1, 10)]] * 8
+    assert "b does 10 % and waits 50 %" in progress_of_a_joiner(rank(50, 0.2, 20), earlier)
+    assert "b does 50 %" in progress_of_a_joiner(rank(5, 1, 10), earlier)  # a has fallen silent
 
 
 def test_a_single_host_has_no_share_of_the_work():
@@ -103,7 +110,7 @@ def test_a_silent_link_doesnt_credit_the_other_host_with_all_the_work():
 
 
 def test_planning_is_no_part_of_a_machines_time_alone_and_a_servers_bytes_count():
-    comm = mock.Mock(rank=0, size=1, hosts=None, meter=Meter(), now=lambda: seconds)
+    comm = mock.Mock(rank=0, size=1, hosts=None, meter=Meter(), lost=(), now=lambda: seconds)
     server = SimpleNamespace(sent=10**12)
     training = mock.Mock(comm=comm, params=tuple, servers=[server])
     progress, seconds = Progress(comm, training), 0.0

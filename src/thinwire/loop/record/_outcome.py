@@ -93,9 +93,26 @@ def aligned(counters: Sequence[Counters], rank: int, history: Iterable[Counters]
 
     After a silent link, its own would hold the whole pause, and the others' none of it.
     """
-    oldest = min(other.elapsed for other in counters if other.elapsed)
+    oldest = min((other.elapsed for other in counters if other.elapsed), default=0.0)
     own = min([counters[rank], *history], key=lambda earlier: abs(earlier.elapsed - oldest))
     return [*counters[:rank], own, *counters[rank + 1 :]]
+
+
+def since(counters: Sequence[Counters], earlier: Sequence[Counters]) -> list[Counters]:
+    """All ranks' work since earlier counters, or all of it if a rank that works has no news."""
+    pairs = list(zip(counters, earlier, strict=True))
+    if any(0 < now.elapsed <= then.elapsed for now, then in pairs):
+        return list(counters)
+    return [
+        Counters(
+            samples=now.samples - then.samples,
+            elapsed=now.elapsed - then.elapsed,
+            busy=now.busy - then.busy,
+        )
+        if now.elapsed
+        else now  # that of a lost rank
+        for now, then in pairs
+    ]
 
 
 def progress_line(
@@ -128,7 +145,7 @@ def progress_line(
         text += f", loss {loss:.4g}"
     if len(hosts) > 1:  # a single host has nobody to be compared with
         host = hosts[own]
-        share = percent_words(host.rate / sum(other.rate for other in hosts))
+        share = percent_words(host.rate / (sum(other.rate for other in hosts) or 1.0))
         text += f"; {host.name} does {share} and waits {percent_words(host.waiting)}"
     return text
 

@@ -35,6 +35,7 @@ from thinwire.loop.record._outcome import (
     ddps_bytes_words,
     progress_line,
     setup_words,
+    since,
     summarize,
     summarize_untimed,
 )
@@ -53,6 +54,9 @@ _LONGEST_PAUSE = 300.0
 
 _REDRAW = 0.5
 """Seconds between two states of a terminal's line."""
+
+_RECENT = 8
+"""A line has the shares over so many messages. Those since the start would hide a change."""
 
 _PROBE_BYTES = 4 << 20
 """The link's speed is extrapolated to an exchange of this size, from a quarter of it at most."""
@@ -120,6 +124,7 @@ class Progress:
         self._leads_host = any(ranks[0] == comm.rank for ranks in self._hosts)
         self._counters = [Counters() for _ in range(comm.size)]
         self._history: deque[Counters] = deque(maxlen=64)
+        self._earlier: deque[list[Counters]] = deque(maxlen=_RECENT)
         self._names: list[str] = []
         self._folder = ""
         self._start: tuple[float, float] | None = None
@@ -225,6 +230,7 @@ class Progress:
             self._send_at = own.elapsed + _SEND
             self._send(own)
             self._receive(wait=False)
+            self._earlier.append(self._aligned())
         if step > self._first_step[0] and self._speaks:
             self._show(step, own.elapsed)
 
@@ -257,13 +263,20 @@ class Progress:
             self._loss = sum(self._losses) / len(self._losses)
             self._losses = []
         gone = lost_ranks(self._comm)
-        counters = [Counters() if r in gone else x for r, x in enumerate(self._counters)]
-        counters = aligned(counters, self._comm.rank, self._history)
+        counters = self._aligned()
         # A first step mostly warms up, and a rank that hasn't been heard yet would count as idle.
         is_known = all(x.rate_alone for r, x in enumerate(counters) if r not in gone)
+        if len(self._earlier) > _RECENT // 2:
+            counters = since(counters, self._earlier[0])
         hosts = self._by_host(counters) if is_known and self._training.timed else []
         own = next(index for index, ranks in enumerate(self._hosts) if self._comm.rank in ranks)
         return progress_line(step, length, (length - step) * step_time, hosts, own, self._loss)
+
+    def _aligned(self) -> list[Counters]:
+        """Copies of all ranks' counters, which are about equally old. A lost rank's are empty."""
+        gone = lost_ranks(self._comm)
+        counters = [Counters() if r in gone else copy.copy(x) for r, x in enumerate(self._counters)]
+        return aligned(counters, self._comm.rank, self._history)
 
     def see_loss(self, loss: float) -> None:
         """Note a loss of this rank. A line gives the mean of those since the line before."""
