@@ -168,7 +168,9 @@ def test_a_file_that_comes_too_late_is_named():
     tw.finish()
     warned = [text for text in told() if "writes its own model to own" in text]
     assert len(warned) == (0 if tw.rank() else 3)
-    assert tw.rank() or ("has gone on training" in warned[0] and "is busy" in warned[2])
+    # Each cause gets one warning, and those come first. The second file is only explained.
+    assert tw.rank() or ("has gone on training" in warned[0] and "is busy" in warned[1])
+    assert tw.rank() or "own6" in warned[2]
 
 
 @on_two_and_three

@@ -27,7 +27,7 @@ from thinwire.run.settings import MethodSpec
 from thinwire.wire.base import Work
 
 said, TEACHER = [], torch.randn(256, 256, generator=torch.Generator().manual_seed(1)) / 16
-_chooser.Chooser._say = lambda self, text: said.append(text)
+_chooser.Chooser._say = lambda self, text, *_: said.append(text)
 
 
 def train(spec="auto", *, steps=160, step=1.0, slower_after=None, at=0.0, shown=0,

@@ -384,8 +384,8 @@ def test_a_record_of_several_ranks_has_all_of_their_bytes(tmp_path: Path):
             carried > sent for (_, carried, _), sent in zip(end.interfaces, end.sent, strict=True)
         )
         assert "interface lo" in told
-    assert "meter" in told
-    assert "meter" in run.notes[0].text
+    assert "thinwire counted" in told
+    assert "thinwire counted" in run.notes[0].text
 
 
 def unequal(rank: int, size: int, folder: str) -> None:
