@@ -76,10 +76,9 @@ def test_the_entrances_output_is_that_of_stored_runs():
         for words in options(README, verb):
             assert typed(shlex.join(["thinwire", verb, *words]))["lines"]
     assert typed("thinwire demo")["seconds"] < 180
-    runs = {(x["settings"]["model"], x["settings"]["way"]): x for x in stored("real_models")}
     outputs = [
         typed("thinwire share examples/plain_loop.py")["lines"],
-        runs["resnet", "auto"]["result"]["told"],
+        typed("thinwire run --hosts 2 examples/plain_ddp.py")["lines"],
     ]
     for shown, lines in zip(re.findall(r"(?s)```text\n(.*?)```", README), outputs, strict=True):
         left = iter(lines)
