@@ -28,6 +28,9 @@ VERBOSE = "THINWIRE_VERBOSE"
 _INSEPARABLE = re.compile(r"(?<=\d) (?=%|(?:[µm]?s|min|h|[kMG]?(?:B|bit/s))\b)|(?<=--method) ")
 """The space between a number and its unit, or before a method's name."""
 
+_COMMAND = re.compile(r"`[^`]+`|\b(?:thinwire [a-z]+|pip install|python -m) .*?(?=[.,;] |$)")
+"""What a user may paste from a sentence. A shell would run it only up to a line break."""
+
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -47,7 +50,8 @@ def wrapped(text: str) -> str:
         if not width or len(line) <= width or line[0].isspace():
             rows.append(line)
             continue
-        joined = _INSEPARABLE.sub("\0", line)
+        joined = _COMMAND.sub(lambda command: command[0].replace(" ", "\0"), line)
+        joined = _INSEPARABLE.sub("\0", joined)
         parts = textwrap.wrap(joined, width, break_long_words=False, break_on_hyphens=False)
         rows += [part.replace("\0", " ") for part in parts]
     return "\n".join(rows)
