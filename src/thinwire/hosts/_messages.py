@@ -257,6 +257,17 @@ class Done(_Message, kw_only=True, frozen=True):
     is_interrupted: bool = False
 
 
+class Weights(_Message, kw_only=True, frozen=True):
+    """Comes before the first host's End, once its ranks have trained.
+
+    Attributes:
+        are_lost: Whether rank 0 has died with them, so that the joiner is to save its own.
+            Otherwise a Note follows the End if they have been saved, and says where.
+    """
+
+    are_lost: bool
+
+
 class End(_Message, kw_only=True, frozen=True):
     """The sender gives up, for this reason.
 
@@ -285,5 +296,6 @@ Message = (
     | Logged
     | Alive
     | Done
+    | Weights
     | End
 )
