@@ -46,12 +46,12 @@ telling_engine.install()
 class Pc:
     """One command at a time runs in `folder`, and all that it prints goes to a file."""
 
-    def __init__(self, root: Path, name: str, *, torch: bool, prefix=(), notice=10.0):
+    def __init__(self, root: Path, name: str, *, torch: bool, prefix=(), notice=10.0, prelude=""):
         self.name, self.folder, self.home = name, root / name / "work", root / name / "home"
         self.folder.mkdir(parents=True)
         self.home.mkdir()
         self._log, self._prefix = root / name / "log", list(prefix)
-        light = WITHOUT_TORCH.format(notice=notice, engine=ENGINE)
+        light = prelude + WITHOUT_TORCH.format(notice=notice, engine=ENGINE)
         self._program = ["-m", "thinwire"] if torch else ["-c", light]
         self.process = None
 

@@ -1,6 +1,7 @@
 """However a run of `run --hosts` is stopped, the work is kept and the right host is named."""
 
 import contextlib
+import re
 import signal
 import subprocess
 
@@ -80,6 +81,8 @@ def test_a_stopped_script_saves_or_its_weights_are_rescued(pc, habit, number, me
     (file,) = a.folder.glob("*.pt")
     assert file.name.startswith(kept), a.output
     assert torch.load(file)["weight"].shape == (64, 64)
+    assert re.search(f"the weights are saved on .*, in {re.escape(str(file))}", b.output), b.output
+    assert not list(b.folder.rglob("rescued-*"))
     assert (b.received / "own.pt").exists() == (kept == "own")
     assert "Traceback" not in a.output + b.output
     assert survivors(processes) == []

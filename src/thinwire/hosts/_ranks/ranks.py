@@ -82,11 +82,17 @@ def memory_hint(code: int) -> str:
     return ", as happens when the memory runs out" if code == -9 else ""
 
 
+def _is_scripts_own(code: int | None) -> bool:
+    """Whether a script has chosen this exit code. Others tell of a signal or a crash."""
+    return code is not None and 0 < code < 126
+
+
 class Ranks:
     """Starts the ranks in a `with`, whose end leaves none of them and nothing that they started.
 
     Attributes:
         mailbox: What these ranks and the launcher tell each other, inside the `with`.
+        at_end: Called when the ranks have ended, while the mailbox can still be read.
     """
 
     def __init__(self, placement: Placement):
@@ -94,6 +100,7 @@ class Ranks:
         self._trees: list[ProcessTree] = []
         self._numbers = ranks_of(placement.start, placement.start.host)
         self._is_stopped = False
+        self.at_end: Callable[[], None] = lambda: None
 
     def __enter__(self) -> Self:
         placement, start = self._placement, self._placement.start
@@ -123,7 +130,7 @@ class Ranks:
         )
         self._errors = [mailbox.error(rank) for rank in self._numbers]
         try:
-            for file in (mailbox.alone, mailbox.stop, *self._errors):
+            for file in (mailbox.alone, mailbox.stop, mailbox.saved, mailbox.rescue, *self._errors):
                 file.reserve()
         except OSError:
             self._scratch.remove()
@@ -137,6 +144,7 @@ class Ranks:
                 self._await(lambda: not (failed and failed[0].is_busy), _LAST_WORDS)
             self.stop(error)
             self._await(lambda: not self._are_busy, TIME_TO_SAVE + _ANSWER)
+            self.at_end()
         finally:
             self._kill()
 
@@ -199,6 +207,17 @@ class Ranks:
         return self._trees[0].process.poll() is None and not self._errors[0].exists()
 
     @property
+    def first_was_killed(self) -> bool:
+        """Whether this host's first rank has ended by a signal or a crash, with no time to save."""
+        code = self._trees[0].process.poll()
+        return bool(code) and not _is_scripts_own(code) and not self._errors[0].exists()
+
+    @property
+    def names(self) -> list[str]:
+        """Those of all hosts, the first host's first."""
+        return self._placement.start.names
+
+    @property
     def can_go_on(self) -> bool:
         """Whether the training could go on without a joiner. Only the first host knows."""
         return self.mailbox.go_on.exists() and self.first_runs
@@ -220,6 +239,15 @@ class Ranks:
                 tree.wait(_LAST_WORDS)
         return code == 0
 
+    def rescue(self) -> None:
+        """Have a joiner's first rank save its weights, since the first host's are lost. Blocks.
+
+        They go to the folder in which `join` was started. The ranks' own folder follows the first
+        host's, so the next `join` would set them aside there.
+        """
+        self.mailbox.rescue.write([os.getcwd(), self.names[0]])
+        self._await(lambda: self.mailbox.saved.exists() or not self._trees[0].is_busy, TIME_TO_SAVE)
+
     def failure(self) -> Failure | None:
         """What has gone wrong among these ranks; None while nothing has."""
         start = self._placement.start
@@ -232,5 +260,5 @@ class Ranks:
             if code:
                 text = f"{rank} {describe_exit(code)}{memory_hint(code)}"
                 disk = full_disk([self._placement.folder])
-                return Failure(f"{text}. {disk}" if disk else text, code if 0 < code < 126 else 1)
+                return Failure(f"{text}. {disk}" if disk else text, code if _is_scripts_own(code) else 1)
         return None

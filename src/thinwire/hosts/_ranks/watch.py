@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import signal
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -13,10 +14,11 @@ from thinwire._base.interrupts import handling
 from thinwire._base.printing import printable
 from thinwire._base.system.signals import unignored_endings
 from thinwire.errors import ThinwireError
-from thinwire.hosts._channel import Channel, EndedError, LeftError
+from thinwire.hosts._channel import Channel, EndedError, LeftError, LostError, SilentError
 from thinwire.hosts._files.listing import counted
-from thinwire.hosts._messages import Again, Alive, Done, Note, Start
+from thinwire.hosts._messages import Again, Alive, Done, Note, Start, Weights
 from thinwire.hosts._ranks.ranks import Ranks, TerminatedError, signal_behind
+from thinwire.run._unedited._mailbox import TIME_TO_SAVE
 
 NOTICE = 10.0
 """Seconds of silence after which the user is told."""
@@ -30,6 +32,14 @@ UNENCRYPTED = (
 
 _TURN = 0.05
 _SIGN_EVERY = 1.0
+
+_QUIET_WAIT = 3.0
+"""Seconds for which a joiner waits for the first host's last note without saying so."""
+
+_TOGETHER_AGAIN = (
+    "To train on all machines again, stop the run on {first}, start it again so that the script "
+    "resumes from its checkpoint, and join with the new invitation"
+)
 
 
 def describe_start(start: Start) -> str:
@@ -91,6 +101,7 @@ class Watch:
         is_first: whether this is the first host.
         silence: the seconds of silence after which a host is lost.
         say: prints a line.
+        first_answers: on a joiner, calls the first host anew, and returns whether it is there.
     """
 
     def __init__(
@@ -100,6 +111,7 @@ class Watch:
         is_first: bool,
         silence: float,
         say: Callable[[str], None],
+        first_answers: Callable[[], bool] = lambda: False,
     ):
         self._ranks, self._channels, self._is_first = ranks, list(channels), is_first
         self._mailbox = ranks.mailbox
@@ -110,6 +122,8 @@ class Watch:
         self._restart: Again | Start | None = None
         self._has_asked = False
         self._silent: dict[Channel, float] = {}
+        self._first_answers = first_answers
+        self._are_weights_lost = False
 
     def run(self) -> Again | Start | None:
         """Watch until the ranks of all hosts have ended well, or must start again.
@@ -127,6 +141,7 @@ class Watch:
             # Before the joiners are told, or their ranks' end could reach rank 0 sooner than this.
             if self._is_first:
                 self._ranks.stop(stop)
+                self._tell_of_weights(are_lost=False)
             raise
         return self._restart
 
@@ -134,14 +149,70 @@ class Watch:
         try:
             self._watch()
         except EndedError as error:
+            if not (self._hosts and self._mailbox.started.exists()):
+                raise
+            if not self._is_first:
+                self._rescue_if_lost(error)
+                raise
+            self._tell_of_weights(are_lost=self._ranks.first_was_killed)
             is_own = error is self._own_failure
-            has_work = self._is_first and self._hosts and self._mailbox.started.exists()
             # Another rank of this host may notice a lost joiner before this launcher does.
-            if not has_work or (is_own and not self._ranks.first_runs):
+            if is_own and not self._ranks.first_runs:
                 raise
             self._go_on_alone(error)
             if is_own:
                 raise
+
+    def _rescue_if_lost(self, error: EndedError) -> None:
+        is_cut_off = isinstance(error, LostError)
+        is_dropped = is_cut_off and self._first_answers()
+        if self._are_weights_lost or (is_cut_off and not is_dropped):
+            self._ranks.rescue()
+        else:
+            self._mailbox.rescue.write()
+        if is_dropped:
+            # This machine has slept, and has missed the word that it was dropped.
+            first = self._ranks.names[0]
+            advice = _TOGETHER_AGAIN.format(first=first)
+            raise EndedError(f"{error}, and {first} runs on without this machine. {advice}")
+
+    def _tell_of_weights(self, are_lost: bool) -> None:
+        """The first host is about to end the run; see `Weights`."""
+        if not self._mailbox.started.exists():
+            return
+        for channel in self._channels:
+            channel.patience = min(channel.patience, 1.0)
+        self._send_all(Weights(are_lost=are_lost))
+        self._ranks.at_end = self._tell_where_saved
+
+    def _tell_where_saved(self) -> None:
+        if (paths := self._mailbox.saved.read()) is None:
+            return
+        # A script may write to a buffer, or give its file another name afterwards.
+        places = " and ".join(path for path in paths if os.path.exists(path))
+        text = f"the weights are saved on {self._ranks.names[0]}, "
+        self._send_all(Note(text=text + (f"in {places}" if places else "by the script itself")))
+
+    def _await_where_saved(self) -> None:
+        """Print the first host's last note, unless it closes the connection without one. Blocks."""
+        channel = self._channels[0]
+        began = time.monotonic()
+        has_said = False
+        with contextlib.suppress(LostError):
+            while (waited := time.monotonic() - began) < TIME_TO_SAVE + _QUIET_WAIT:
+                try:
+                    message = channel.poll()
+                except LostError:
+                    raise
+                except EndedError:  # the first host may say twice why it ends
+                    continue
+                if isinstance(message, Note):
+                    self._say(message.text)
+                    return
+                if waited > _QUIET_WAIT and not has_said:
+                    has_said = True
+                    self._say(f"waiting to hear whether {channel.peer} has saved the weights")
+                time.sleep(_TURN)
 
     def _go_on_alone(self, error: EndedError) -> None:
         """Only the ranks know whether they still need the others. If so, they save and fail."""
@@ -163,7 +234,8 @@ class Watch:
         self._running.remove(channel)
         self._channels.remove(channel)
         self._silent.pop(channel, None)
-        channel.end(f"the run has gone on without this machine, because {reason}")
+        advice = _TOGETHER_AGAIN.format(first=self._ranks.names[0])
+        channel.end(f"the run has gone on without this machine, because {reason}. {advice}")
         self._tell_joiners(f"the run goes on without {channel.peer}, because {reason}")
 
     def _watch(self) -> None:
@@ -221,6 +293,10 @@ class Watch:
         while (message := channel.poll()) is not None:
             if isinstance(message, Note):
                 self._say(message.text)
+            elif isinstance(message, Weights) and not self._is_first:
+                self._are_weights_lost = message.are_lost
+                if not message.are_lost:
+                    self._ranks.at_end = self._await_where_saved
             elif isinstance(message, Start) and not self._is_first:
                 self._restart = message
                 return
@@ -234,7 +310,7 @@ class Watch:
                 return
         silent = now - channel.heard
         if silent > self._silence:
-            raise EndedError(
+            raise SilentError(
                 f"{channel.peer} has been silent for {self._silence:g} s: its link is down, or it "
                 "sleeps. --silence on the first host allows more"
             )
@@ -266,7 +342,7 @@ class Watch:
                 with contextlib.suppress(EndedError):  # `_listen` finds that, and the reason
                     channel.send(Note(text=text))
 
-    def _send_all(self, message: Alive | Done) -> None:
+    def _send_all(self, message: Alive | Done | Note | Weights) -> None:
         for channel in self._channels:
             if channel not in self._running:
                 channel.patience = 0.0  # it may sleep, and take nothing more

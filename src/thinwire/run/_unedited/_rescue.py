@@ -1,7 +1,11 @@
-"""What the first host's ranks do when a joiner is lost, and the training can't go on without it.
+"""Saves the weights when a host is lost, and the training can't go on without it.
 
-No rank knows which exchange is the script's last. So the script goes on until it needs the lost
-rank. If it never does, it ends well. Otherwise rank 0 saves its weights before it ends.
+A joiner is lost. No rank knows which exchange is the script's last. So the first host's script goes
+on until it needs the lost rank. If it never does, it ends well. Otherwise rank 0 saves its weights
+before it ends.
+
+The first host is lost. A joiner's script is unlikely to save anything, so its first rank saves at
+once. Only its launcher can tell that case from a run that has gone on without this joiner.
 """
 
 from __future__ import annotations
@@ -9,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import signal
 import sys
 import tempfile
 import threading
@@ -25,6 +30,7 @@ from torch import nn
 
 from thinwire._base import log
 from thinwire._base.observing import one_line, tell
+from thinwire._base.system.signals import TERMINATE
 from thinwire.errors import (
     DeadlineError,
     PeerDiedError,
@@ -36,6 +42,8 @@ from thinwire.loop import rank
 from thinwire.loop.interface import Listener, ddp_in, observer, open_hooks, running
 from thinwire.run._unedited._disk import full_disk_behind
 from thinwire.run._unedited._mailbox import TURN, Job, Mailbox
+from thinwire.wire._lost import needs_lost_rank
+from thinwire.wire._place import local_rank
 from thinwire.wire._waiting import is_meeting, is_waiting
 
 _WAITING_TURNS = round(5 / TURN)
@@ -44,13 +52,25 @@ _WAITING_TURNS = round(5 / TURN)
 _STILL_TURNS = round(300 / TURN)
 """The same for standing at any one line. NCCL's waits show wherever a result is read."""
 
+_VERDICT_TURNS = round(5 / TURN)
+"""Turns for which a joiner's failed script waits until its launcher has learnt of the cause."""
+
+_BEGIN_ANEW = (
+    "The optimizer and the schedule then begin anew, so prefer a recent checkpoint of the script, "
+    "if it has one"
+)
+
 
 class _LostError(ThinwireError):
     """The training needs a rank that the launcher has reported as lost."""
 
 
+class _UnsavedError(Exception):
+    """No folder has taken the weights."""
+
+
 class Rescue:
-    """Keeps a rank of the first host from losing its work. Elsewhere it does nothing.
+    """Keeps a host of `run --hosts` from losing its work. Elsewhere it does nothing.
 
     Args:
         mailbox: Leads to the launcher.
@@ -63,6 +83,7 @@ class Rescue:
     def __init__(self, mailbox: Mailbox, before_exit: Callable[[], None]):
         self._mailbox = mailbox
         self._is_first_host = bool(mailbox.folder) and os.environ.get("GROUP_RANK") == "0"
+        self._leads_joiner = bool(mailbox.folder) and not (self._is_first_host or local_rank(0))
         self._before_exit = before_exit
         self._folder = Path.cwd()
         self._models: list[weakref.ref[nn.Module]] = []
@@ -82,7 +103,7 @@ class Rescue:
     def on_start(self, model: nn.Module | None) -> None:
         """A method has begun to train this model. None is a split model, which no rank holds."""
         self._mailbox.started.write()
-        if not self._is_first_host:
+        if not (self._is_first_host or self._leads_joiner):
             return
         if model is not None:
             ddp = ddp_in(model)
@@ -92,7 +113,8 @@ class Rescue:
             self._watching = True
             observer.loss.listen(Listener.RESCUE, self._on_backward)
             script = threading.get_ident()
-            self._mailbox.watch(lambda: self._look(script))
+            look = self._look_for_request if self._leads_joiner else lambda: self._look(script)
+            self._mailbox.watch(look)
 
     def on_going_on(self, reason: str) -> None:
         """The run goes on without a joiner. Any later failure may follow from that."""
@@ -108,15 +130,20 @@ class Rescue:
         try:
             finish()
         except Exception as error:
-            if not self._follows_from_lost_rank(error):
+            if not (self._is_first_host and self._follows_from_lost_rank(error)):
                 raise
             log.tolerated("the method's end", error)
             self.outlived = True
             tell(f"the script has run to its end on this host, although {error}")
+        if self._leads_joiner:
+            with self._saving:  # the process's end would cut a save short
+                self._has_saved = True
 
     def save_after(self, error: BaseException | None) -> None:
-        """Save the weights if this error comes from another rank's end."""
-        if error is not None and self._follows_from_lost_rank(error):
+        """Save the weights if this error comes from another rank's end. Blocks."""
+        if self._leads_joiner:
+            self._await_request(error)
+        elif error is not None and self._follows_from_lost_rank(error):
             self.save()
         elif isinstance(error, Exception) and self._went_on_because:
             self.save("the script has failed after a joiner was lost")
@@ -132,7 +159,7 @@ class Rescue:
             tell(self._advice.pop(0))
 
     def models(self) -> list[nn.Module]:
-        """Those that this rank of the first host has trained, and that still exist."""
+        """Those that this rank has trained and may have to save, and that still exist."""
         return [model for reference in self._models if (model := reference()) is not None]
 
     def _follows_from_lost_rank(self, error: BaseException) -> bool:
@@ -193,42 +220,92 @@ class Rescue:
         with self._saving:
             if self._passes < 2 or rank() or self._has_saved:
                 return
-            self._has_saved = True
-            models = self.models()
-            name = time.strftime("rescued-%Y%m%d-%H%M%S")
-            self._mailbox.saving.write()
-            try:
-                for number, model in enumerate(models, start=1):
-                    path = self._folder / (f"{name}-{number}" if len(models) > 1 else name)
-                    self._advice.append(save_weights(model, path, why))
-            finally:
-                with contextlib.suppress(OSError):
-                    self._mailbox.saving.remove()
+            cause = why or "the script can't go on without the lost rank"
+            last = "" if why else ". Under `thinwire share`, joiners may leave"
+            self._save_models(self._folder, "", cause, last)
+
+    def _save_models(self, folder: Path, suffix: str, cause: str, last: str) -> None:
+        """Save in this folder, or else on another disk. The caller holds `_saving`."""
+        self._has_saved = True
+        models = [getattr(model, "_orig_mod", model) for model in self.models()]  # torch.compile
+        name = time.strftime("rescued-%Y%m%d-%H%M%S") + suffix
+        paths = []
+        self._mailbox.saving.write()
+        try:
+            for number, model in enumerate(models, start=1):
+                weights = f"the weights of {type(model).__name__}"
+                path = folder / (f"{name}-{number}" if len(models) > 1 else name)
+                try:
+                    saved, line = _write_anywhere(model, path)
+                except _UnsavedError as error:
+                    where = f"in {folder} or elsewhere"
+                    self._advice.append(f"{weights} couldn't be saved {where}: {error}")
+                    continue
+                paths.append(str(saved))
+                self._advice.append(
+                    f"{cause}, so {weights} are saved in {saved}. To go on from them, "
+                    f"{self._move_words(saved)}have the script call {line} before it trains, and "
+                    f"start it with --send {saved.name}. {_BEGIN_ANEW}{last}"
+                )
+            if paths and self._is_first_host:
+                self._mailbox.saved.write(paths)
+        finally:
+            with contextlib.suppress(OSError):
+                self._mailbox.saving.remove()
+
+    def _move_words(self, saved: Path) -> str:
+        if self._leads_joiner:
+            return "copy them to the script's folder on the next run's first host, "
+        return "" if saved.parent == self._folder else f"move them to {self._folder}, "
+
+    # On a joiner.
+
+    def _look_for_request(self) -> Job | None:
+        return self._save_for_first_host if self._is_asked else None
+
+    @property
+    def _is_asked(self) -> bool:
+        return bool(self._mailbox.rescue.read()) and not self._mailbox.saved.exists()
+
+    def _save_for_first_host(self) -> None:
+        """Never in the script's thread, whose `state_dict` would ask for the ranks' mean."""
+        try:
+            folder, first = self._mailbox.rescue.read()
+            with self._saving:
+                if self._passes >= 2 and not self._has_saved:
+                    last = f". If only the link has failed, {first} has newer weights"
+                    # Two joiners on one PC may have been started in one folder.
+                    self._save_models(Path(folder), f"-rank{rank()}", f"{first} is lost", last)
+                self.advise()
+        finally:
+            self._mailbox.saved.write()
+
+    def _await_request(self, error: BaseException | None) -> None:
+        """The rank may notice the first host's end before its launcher does, and must outlive that."""
+        mailbox = self._mailbox
+        if error is None or mailbox.stop.exists():
+            return
+        if self._follows_from_lost_rank(error) and not needs_lost_rank(error):
+            # The script is over. The wire's handler would raise a second error in this one's path.
+            signal.signal(TERMINATE, signal.SIG_DFL)
+            for _ in range(_VERDICT_TURNS):
+                if mailbox.rescue.exists() or mailbox.stop.exists():
+                    break
+                time.sleep(TURN)
+        while self._watching and self._is_asked:
+            time.sleep(TURN)  # the launcher limits this wait
 
 
-def save_weights(model: Any, path: Path, why: str) -> str:
-    """Save a model at this path, or else on another disk, and return what to tell the user."""
-    model = getattr(model, "_orig_mod", model)  # of torch.compile
-    kind = type(model).__name__
-    cause = why or "the script can't go on without the lost rank"
+def _write_anywhere(model: Any, path: Path) -> tuple[Path, str]:
+    """As `_write_weights`, but on another disk if this path fails."""
     problem = ""
     for folder in (lambda: path.parent, Path.home, tempfile.gettempdir):
         try:
-            saved, line = _write_weights(model, Path(folder(), path.name))
+            return _write_weights(model, Path(folder(), path.name))
         except Exception as error:
             log.tolerated("saving the weights", error)
             problem = problem or full_disk_behind(error) or one_line(error)
-            continue
-        is_beside = saved.parent == path.parent
-        return (
-            f"{cause}, so the weights of {kind} are saved in {saved}. To go on from them, "
-            + ("" if is_beside else f"move them to {path.parent}, ")
-            + f"have the script call {line} before it trains, and start it with --send "
-            f"{saved.name}. The optimizer and the schedule then begin anew, so prefer a recent "
-            "checkpoint of the script, if it has one"
-            + ("" if why else ". Under `thinwire share`, joiners may leave")
-        )
-    return f"the weights of {kind} couldn't be saved in {path.parent} or elsewhere: {problem}"
+    raise _UnsavedError(problem)
 
 
 def _write_weights(model: Any, path: Path) -> tuple[Path, str]:

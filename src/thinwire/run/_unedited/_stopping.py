@@ -7,6 +7,7 @@ call it. Instead the launcher announces the signal in the mailbox, and the rank 
 
 from __future__ import annotations
 
+import os
 import signal
 import threading
 import time
@@ -85,6 +86,8 @@ class Stopping:
             params = (param for model in self._models for param in model.parameters())
             # Half is enough, since a file may leave out tied weights.
             self._has_saved = 2 * written >= sum(x.numel() for x in params if x.requires_grad)
+            if self._has_saved:
+                self._mailbox.saved.write([os.path.abspath(file)])
         return result
 
     def _look(self) -> Job | None:
