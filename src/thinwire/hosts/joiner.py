@@ -156,13 +156,15 @@ def _run_ranks(entrance: Entrance, ready: Ready, name: str) -> None:
         stack.callback((over := threading.Event()).set)
         probe = partial(_probe, channel, invitation, address, start.host, over)
         threading.Thread(target=probe, daemon=True).start()
-        if isinstance(again := Watch(ranks, [channel], False, start.silence, say).run(), Start):
+        answers = partial(_answers, invitation, address, start.host)
+        again = Watch(ranks, [channel], False, start.silence, say, answers).run()
+        if isinstance(again, Start):
             say(describe_restart(printable(again.restart_reason)))
             ranks.end_for_restart()
             # The first tunnel's spare connections lead to the store of the first attempt.
             placement = replace(placement, start=again, store_port=open_tunnel())
             ranks = stack.enter_context(Ranks(placement))
-            Watch(ranks, [channel], False, start.silence, say).run()
+            Watch(ranks, [channel], False, start.silence, say, answers).run()
     say(f"the run has ended well. Its results are on {start.names[0]}")
 
 
@@ -183,6 +185,15 @@ def _ports(start: Start, processes: int, stack: contextlib.ExitStack) -> range |
     return ports
 
 
+def _answers(invitation: Invitation, address: str, host: int) -> bool:
+    """Whether this run's first host takes a new connection. Blocks."""
+    try:
+        call(invitation, address, Purpose.SIGN_OF_LIFE + host, _PROBE_AFTER).close()
+    except (OSError, WrongHostError):
+        return False
+    return True
+
+
 def _probe(
     channel: Channel, invitation: Invitation, address: str, host: int, over: threading.Event
 ) -> None:
@@ -190,8 +201,8 @@ def _probe(
     find out that the link is back."""
     while not over.wait(1.0):
         if time.monotonic() - channel.heard > _PROBE_AFTER:
-            with contextlib.suppress(OSError, WrongHostError):
+            with contextlib.suppress(OSError):
                 if source_address(channel.socket.getpeername()[0]) != channel.local_address:
                     continue  # the ranks' connections don't follow this PC to a new address
-                call(invitation, address, Purpose.SIGN_OF_LIFE + host, _PROBE_AFTER).close()
-                channel.heard = time.monotonic()
+                if _answers(invitation, address, host):
+                    channel.heard = time.monotonic()
