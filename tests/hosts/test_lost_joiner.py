@@ -1,6 +1,7 @@
 """`run --hosts` with real launchers and ranks goes on without a lost joiner, or rescues."""
 
 import re
+import signal
 import sys
 from pathlib import Path
 
@@ -154,6 +155,42 @@ def test_too_little_memory_for_a_silent_joiners_samples_ends_the_run_with_the_re
     first.ends_with(1, "batch has grown to 8 samples")
     assert re.search("goes on without pc1 .* silent", first.output)
     assert [file.name[:7] for file in first.folder.glob("*.pt")] == ["rescued"]
+
+
+HANGS = """
+from thinwire.wire import _deadlock, _transport
+_deadlock.STANDSTILL, _transport.STALL, _transport._EVERY = 1.0, 3.0, 0.25
+""" + TWO_HOSTS.replace(
+    "    steps.append(None)\n",
+    """    steps.append(None)
+    if rank == int(habit) and len(steps) == 20:
+        time.sleep(600)
+""",
+)
+
+
+@pytest.mark.parametrize(
+    ("method", "hosts", "cure"),
+    [
+        ("continuous:pace=equal", 3, "the run goes on without that machine\n"),
+        ("ssgd", 2, "the run ends with its weights saved on"),
+    ],
+)
+def test_a_script_that_hangs_on_a_joiner_is_named_with_a_cure_that_holds(pc, method, hosts, cure):
+    options = "--method", method, "--parts", "equal"
+    first, *joiners = start(pc, HANGS, *options, "train.py", hosts - 1, hosts=hosts)
+    name = joiners[-1].name
+    line = (
+        rf"the script on {name} \(rank {hosts - 1}\), which stands at train.py:\d+: "
+        rf"time.sleep\(600\). If it hangs, press Ctrl-C on {name}, and {cure}"
+    )
+    for machine in (first, *joiners):
+        machine.wait_for(line)
+    joiners[-1].process.send_signal(signal.SIGINT)
+    goes_on = "goes on" in cure
+    first.ends_with(0 if goes_on else 1)
+    assert [file.name[:5] for file in first.folder.glob("*.pt")] == ["model" if goes_on else "rescu"]
+    assert "(tag " not in first.output.partition("If it hangs")[0]
 
 
 LOADS = """

@@ -38,6 +38,7 @@ from thinwire.wire._liveness import Liveness
 from thinwire.wire._loop import Loop, Waiter
 from thinwire.wire._lost import ALL, SUSPECT, VERDICT, FailureKind, LostRanks
 from thinwire.wire._outbox import Outbox, Soon
+from thinwire.wire._stalls import STALL, ScriptClock, Stall, main_thread_waits, on_stall
 from thinwire.wire.base import ANY, Arrival, Losses, Posted, Tag, as_tag
 from thinwire.wire.meter import Meter, PeerMeter
 from thinwire.wire.packet import Packet
@@ -539,6 +540,7 @@ class _State(msgspec.Struct, array_like=True):
         idle: seconds for which its program has waited and nothing has moved; 0 while it is busy.
         waits: the endpoints that it waits for, each with a tag.
         position: where its script has stood still for long, if that is watched.
+        absent: see `ScriptClock`; 0 unless that is watched.
     """
 
     every: float = _EVERY
@@ -546,6 +548,7 @@ class _State(msgspec.Struct, array_like=True):
     idle: float = 0.0
     waits: list[tuple[int, bytes]] = []
     position: Position | None = None
+    absent: float = 0.0
 
 
 class Heartbeat:
@@ -588,6 +591,7 @@ class Heartbeat:
         self._queued = 0
         self._turns = -1
         self._states: dict[int, tuple[float, _State]] = {}
+        self._clock = ScriptClock()
         self._liveness = Liveness(lines, self.every)
 
     def begin(self) -> None:
@@ -609,7 +613,9 @@ class Heartbeat:
     def _beat(self) -> None:
         transport, now = self._transport, time.monotonic()
         channels = list(transport.channels.values())
+        elapsed = now - self._last
         if self._was_stopped(now):  # or kept from running: it can't blame the others
+            self._clock = ScriptClock()
             for channel in channels:
                 channel.last_heard = now
             self._moved = now
@@ -625,6 +631,8 @@ class Heartbeat:
         own = self._state(now)
         if self.script is not None:
             self._watch_script(self.script, own, now)
+        if on_stall:
+            self._watch_stalls(own, now, elapsed)
         state = msgspec.msgpack.encode(own)
         self._turns = transport.loop.turns
         for channel in channels:
@@ -646,6 +654,35 @@ class Heartbeat:
             {p: Report(x.step, x.idle, x.position) for p, x in states.items()}
         ):
             transport.fail(ScriptDeadlockError(text))
+
+    def _watch_stalls(self, own: _State, now: float, elapsed: float) -> None:
+        """Add this script's absence to its state, or report the ranks that keep it waiting."""
+        everywhere = tuple(_here)
+        endpoints = [x._transport.endpoints[x._transport.rank] for x in everywhere]
+        steps = sum(endpoint.step for endpoint in endpoints)
+        sent = sum(endpoint.meter.sent for endpoint in endpoints)
+        is_blocked = any(x._waiting() for x in everywhere)
+        self._clock.look(elapsed, is_blocked or main_thread_waits(), steps, sent)
+        own.absent = self._clock.absent
+        # Of a process's several runs, one that watches the script also knows the others' lines.
+        is_outdone = self.script is None and any(x.script for x in everywhere)
+        if self._clock.waiting < STALL or is_outdone:
+            return
+        stalls = []
+        for process, channel in self._transport.channels.items():
+            if process in self._transport.gone or process not in self._states:
+                continue
+            at, state = self._states[process]
+            # One that is stopped, or whose interpreter is held, gives no news. Neither does one
+            # whose signs queue behind a large message.
+            is_sending = channel.arriving[1] and self.silence(channel) < STALL
+            absent = state.absent if is_sending else max(state.absent, now - at)
+            if absent >= STALL:
+                line = state.position.line if state.position else ""
+                seconds = min(absent, self._clock.waiting)
+                stalls.append(Stall(process, seconds, line, not is_blocked))
+        for report in on_stall if stalls else ():
+            report(stalls)
 
     def _state(self, now: float) -> _State:
         step = self._transport.endpoints[self._transport.rank].step

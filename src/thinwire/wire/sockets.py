@@ -24,7 +24,7 @@ from typing import Any
 
 from thinwire._base.allocator import keep_freed_memory
 from thinwire._base.fibers import inside_backward, refuse_in_backward
-from thinwire._base.observing import one_line
+from thinwire._base.observing import explain, one_line
 from thinwire._base.phases import Stopwatch
 from thinwire.errors import DeadlineError, InputError, ThinwireError
 from thinwire.wire._channel import Channel, encode_packet, head_of, outlasting_silence
@@ -32,6 +32,7 @@ from thinwire.wire._deadlock import ScriptWatch
 from thinwire.wire._loop import Waiter
 from thinwire.wire._lost import ALL, FailureKind, lost_hosts_are_allowed, needs_lost_rank
 from thinwire.wire._place import is_invited, outlasting_downloads
+from thinwire.wire._stalls import on_stall
 from thinwire.wire._task import Run, SocketTask
 from thinwire.wire._transport import Endpoint, Loss, Transport
 from thinwire.wire.base import ANY, LOOK, Arrival, Comm, Losses, Posted, Tag, Work
@@ -461,7 +462,12 @@ class SocketComm(Comm):
             f"{self._transport.name(src)} (tag {tag!r}, step {self.step}). Missing: "
             f"{self._transport.missing(self._endpoint, src)}"
         )
-        self._run.warn(text)
+        channel = self._transport.away.get(src)
+        # The launchers name a host that is silent or hangs, but don't know of a long transfer.
+        if on_stall and not (channel and channel.arriving[1]):
+            explain(text)
+        else:
+            self._run.warn(text)
 
     def spend(self, work: Work) -> None:
         """See `Comm`: nothing, unless the run emulates slower nodes; then it sleeps."""

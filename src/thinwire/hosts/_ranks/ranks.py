@@ -217,6 +217,11 @@ class Ranks:
         """Those of all hosts, the first host's first."""
         return self._placement.start.names
 
+    def host_of(self, rank: int) -> int:
+        """The position in `names` of a rank's host."""
+        start = self._placement.start
+        return next(host for host in range(len(start.names)) if rank in ranks_of(start, host))
+
     @property
     def can_go_on(self) -> bool:
         """Whether the training could go on without a joiner. Only the first host knows."""

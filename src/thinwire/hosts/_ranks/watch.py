@@ -124,6 +124,7 @@ class Watch:
         self._silent: dict[Channel, float] = {}
         self._first_answers = first_answers
         self._are_weights_lost = False
+        self._longest_stalls: dict[int, float] = {}
 
     def run(self) -> Again | Start | None:
         """Watch until the ranks of all hosts have ended well, or must start again.
@@ -264,6 +265,7 @@ class Watch:
             if time.monotonic() - signed > _SIGN_EVERY:
                 signed = time.monotonic()
                 self._send_all(Alive())
+                self._check_stalls()
             time.sleep(_TURN)
         log.follow()
         if self._is_first:
@@ -283,6 +285,42 @@ class Watch:
         error = self._own_failure = EndedError(failure.message, failure.needs_lost_rank)
         error.exit_code = failure.exit_code
         raise error
+
+    def _check_stalls(self) -> None:
+        """Name a host whose script keeps the others waiting. It may only be slow, as in each
+        evaluation, so the line comes again only for a wait that is twice as long."""
+        if not (stalls := self._mailbox.stalls.read()):
+            return
+        with contextlib.suppress(OSError):
+            self._mailbox.stalls.remove()
+        for rank, seconds, line, in_collective in stalls:
+            host = self._ranks.host_of(rank)
+            name = self._ranks.names[host]
+            is_silent = any(channel.peer == name for channel in self._silent)
+            # The first host speaks of the joiners, since only it knows the cure.
+            is_told_here = self._is_first or (host == 0 and not self._silent)
+            if is_silent or not is_told_here or seconds < 2 * self._longest_stalls.get(host, 0):
+                continue
+            self._longest_stalls[host] = seconds
+            text = (
+                f"the run has waited {seconds:.0f} s for the script on {name} (rank {rank})"
+                + (f", which stands at {printable(line, lines=False)}" if line else "")
+                + f". If it hangs, press Ctrl-C on {name}, and "
+                + self._after_ctrl_c(host, in_collective)
+            )
+            if host:
+                self._notify(text)
+            else:
+                self._say(text)
+                log.said(text)
+
+    def _after_ctrl_c(self, host: int, in_collective: bool) -> str:
+        if host and self._ranks.can_go_on:
+            doubt = ", unless the script's present collective needs its data"
+            return "the run goes on without that machine" + (doubt if in_collective else "")
+        if self._mailbox.can_save.exists():
+            return f"the run ends with its weights saved on {self._ranks.names[0]}"
+        return "the run ends"
 
     @property
     def _may_restart(self) -> bool:

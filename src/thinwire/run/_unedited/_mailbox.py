@@ -5,6 +5,9 @@ started, and outlasts a rank that is killed. The launcher's side is in `hosts/_r
 
 A failure. The rank writes `error`. Its launcher tells that to all hosts, which end their ranks.
 
+A long wait (`wire/_stalls.py`). A rank writes into `stalls` which ranks keep it waiting, and its
+launcher names their hosts. `can_save` exists once the host's first rank has weights to rescue.
+
 A stop (`_stopping.py`). The launcher names the signal in `stop`, waits for each rank's `ready`, and
 sends the signal. If the script then saves no weights, rank 0 rescues them.
 
@@ -139,9 +142,11 @@ class Mailbox:
         self.trial = self._file("trial")
         self.record = self._file("record")
         self.go_on = self._file("go-on")
+        self.can_save = self._file("can-save")
         self.saving = self._file("saving")
         self.saved = self._file("saved")
         self.rescue = self._file("rescue")
+        self.stalls = self._file("stalls")
         self._has_told_error = False
         self._looks: list[Callable[[], Job | None]] = []
 

@@ -174,6 +174,8 @@ class Rescue:
     def _on_backward(self, _: torch.Tensor) -> None:
         with self._saving:  # no step may change the weights that another thread is saving
             self._passes += 1
+        if self._passes == 2 and self._models:
+            self._mailbox.can_save.write()
         if self._reason and (open_hooks or running):  # the round's end may be minutes away
             raise _LostError(self._reason)
 
