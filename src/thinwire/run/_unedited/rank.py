@@ -74,6 +74,7 @@ from thinwire.split.unedited import (
     suggest_split,
 )
 from thinwire.wire._lost import needs_lost_rank
+from thinwire.wire._stalls import on_stall
 from thinwire.wire.rendezvous import local_rank, place_from_environment
 
 SPLIT = "split"
@@ -265,6 +266,8 @@ class _Watch:
             log.hide_answers()
         live_line.watch_terminal(mailbox.folder)
         show_warnings_once(mailbox.folder)
+        if mailbox.folder:
+            on_stall.append(mailbox.stalls.write)
         self._program, self._request, self._handover = program, request, handover
         self._spec = MethodSpec.parse(request.method or "auto")
         self.started, self._steps, self._pid = False, 0, os.getpid()
