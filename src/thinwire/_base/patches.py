@@ -56,6 +56,7 @@ _C10D = "torch.distributed.distributed_c10d"
 _DDP = "torch.nn.parallel.DistributedDataParallel"
 _CLIP = "torch.nn.utils.clip_grad"
 _LIGHTNING = "lightning.pytorch"
+_NEW_FILES = "to see which files a script creates or overwrites"
 _NETWORK = "to prepare the network of a process group that spans hosts"
 _QUEUED = "to wait for the collectives of thinwire's backend too, once it stands in for NCCL"
 _CHILDREN = "to notice child processes, until the method has begun"
@@ -268,6 +269,13 @@ register(
     "In the ranks of `thinwire run`",
     Row("warnings", "showwarning", "to show each of thinwire's own warnings once on a host"),
     Row("io.FileIO", "write", "to erase the live line before a print to the terminal"),
+)
+register(
+    "In the first steps under `thinwire run --hosts`, and in a simulated script",
+    Row("torch.serialization", "_open_zipfile_writer", _NEW_FILES, "warn"),
+    Row("safetensors.torch", "serialize_file", _NEW_FILES, "warn"),
+    Row("safetensors.numpy", "serialize_file", _NEW_FILES, "warn"),
+    Row("cv2", "imwrite", _NEW_FILES, "skip"),
 )
 register(
     "In rank 0 of `thinwire run --hosts`",
