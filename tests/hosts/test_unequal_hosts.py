@@ -126,6 +126,37 @@ def test_a_script_that_fails_the_trial_starts_again_with_equal_batches(pcs, habi
     assert not list(pcs[0].folder.glob("rescued-*"))
 
 
+OWN_FOLDER = SCRIPT.replace(
+    "torch.manual_seed(0)\n",
+    """torch.manual_seed(0)
+import os
+os.makedirs("experiment")
+torch.save(torch.zeros(1), "experiment/start.pt")
+assert len(sys.argv) == 2 or not os.path.exists(".set-aside"), "no second start"
+""",
+)
+
+
+def test_the_second_attempt_finds_no_folder_of_the_first_on_any_host(pcs):
+    first, joiner = pcs
+    first.write({"train.py": OWN_FOLDER})
+    assert trained(pcs, "shape")["sizes"] == [32] * 60
+    for pc, folder in ((first, first.folder), (joiner, joiner.received)):
+        (aside,) = folder.glob(".set-aside/first-attempt-*")
+        assert [path.name for path in aside.rglob("*")] == ["experiment", "start.pt"]
+        assert f"is now in {aside}: experiment\n" in pc.output
+
+
+def test_an_error_of_the_second_attempt_repeats_the_cause_and_the_flag(pcs):
+    first, joiner = pcs
+    first.write({"train.py": OWN_FOLDER})
+    joiner.join(first.host("train.py", "shape", "fails again"))
+    for pc in pcs:
+        pc.ends_with(1)
+        last = pc.output.splitlines()[-1]
+        assert re.search("no second start.*is invalid for input.*--parts equal", last), pc.output
+
+
 def test_a_script_that_gathers_in_each_step_is_never_tried(pcs):
     end = trained(pcs, "gather")
     assert end["sizes"] == [32] * 60

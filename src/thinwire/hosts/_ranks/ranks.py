@@ -13,7 +13,7 @@ from typing import Self
 
 from thinwire._base import live_line, log
 from thinwire._base.interrupts import handling
-from thinwire._base.printing import say
+from thinwire._base.printing import printable, say
 from thinwire._base.system.processes import ProcessTree
 from thinwire._base.system.scratch import Scratch, remove_abandoned
 from thinwire._base.system.signals import CAN_INTERRUPT, ENDINGS, describe_exit
@@ -22,6 +22,7 @@ from thinwire.hosts._cards import card_names
 from thinwire.hosts._channel import EndedError, StoppedError
 from thinwire.hosts._messages import MAX_PROCESSES, Ready
 from thinwire.hosts._ranks.placement import Placement, ranks_of
+from thinwire.run._unedited._created import set_aside
 from thinwire.run._unedited._disk import full_disk
 from thinwire.run._unedited._mailbox import TIME_TO_SAVE, Failure, Mailbox
 from thinwire.run._unedited.restart import clean_run_folder
@@ -190,11 +191,15 @@ class Ranks:
         remove_abandoned()  # the folders of ranks that were killed
 
     def end_for_restart(self) -> None:
-        """Kill the ranks, and leave no record of this attempt. At SIGTERM a script might save a
-        checkpoint, from which the next attempt would resume."""
+        """Kill the ranks, and leave no record and no result of this attempt in the next one's way.
+        At SIGTERM a script might save a checkpoint, from which the next attempt would resume."""
         for tree in self._trees:
             tree.kill()
         clean_run_folder(self.mailbox, discard=True)
+        remove_abandoned()  # the killed ranks' own folders, which hold nothing of the script's
+        for line in set_aside(self.mailbox, self._placement.folder):
+            say(line)
+            log.said(line)
 
     @property
     def done(self) -> bool:
@@ -255,6 +260,16 @@ class Ranks:
 
     def failure(self) -> Failure | None:
         """What has gone wrong among these ranks; None while nothing has."""
+        failure = self._first_failure()
+        if failure is None or not (reason := self._placement.start.restart_reason):
+            return failure
+        return failure._replace(
+            message=f"{failure.message.rstrip('. ')}. This was the script's second start, after "
+            f"unequal batches had failed: {printable(reason).rstrip('. ')}. If the first start's "
+            "files are in the way, remove them and pass --parts equal, which starts it only once"
+        )
+
+    def _first_failure(self) -> Failure | None:
         start = self._placement.start
         for number, tree in zip(self._numbers, self._trees, strict=True):
             code = tree.process.poll()  # first, or a rank could report and end in between

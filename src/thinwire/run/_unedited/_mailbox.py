@@ -13,7 +13,8 @@ sends the signal. If the script then saves no weights, rank 0 rescues them.
 
 A restart (`restart.py`). While `trial` exists, unequal batches are being tried. After a failure in
 that time, the launchers kill all ranks, cut the run's record back to the size that rank 0 has noted
-in `record`, and start new ranks with a new mailbox.
+in `record`, move aside what each rank has listed in `created` (`_created.py`), and start new ranks
+with a new mailbox.
 
 Going on (`_going_on.py`). `go_on` exists while rank 0 could do without a joiner. The first host's
 launcher then writes a file `lost` for each lost joiner, and rank 0 decides.
@@ -89,6 +90,11 @@ class File:
         """Its value, or None if it has none yet."""
         with contextlib.suppress(OSError, ValueError):
             return self._path and json.loads(self._path.read_bytes())
+
+    def time(self) -> float | None:
+        """When it was last written, on the clock of files; None if it hasn't been."""
+        with contextlib.suppress(OSError):
+            return self._path and self._path.stat().st_mtime
 
     def reserve(self) -> None:
         """Take room on the disk now, so that `write` works when it is full. Raises an OSError."""
@@ -174,6 +180,14 @@ class Mailbox:
     def all_lost(self) -> list[File]:
         """Those files `lost` that exist."""
         return [File(path) for path in sorted(Path(self.folder).glob("lost-*.json"))]
+
+    def created(self, rank: int | None) -> Path:
+        """Grows by a line for each path that the rank creates."""
+        return Path(self.folder, f"created-{rank}")
+
+    def all_created(self) -> list[Path]:
+        """Those files `created` that exist."""
+        return sorted(Path(self.folder).glob("created-*"))
 
     def _file(self, name: str) -> File:
         return File(Path(self.folder, name) if self.folder else None)

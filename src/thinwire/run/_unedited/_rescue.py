@@ -102,7 +102,8 @@ class Rescue:
 
     def on_start(self, model: nn.Module | None) -> None:
         """A method has begun to train this model. None is a split model, which no rank holds."""
-        self._mailbox.started.write()
+        if not self._mailbox.started.exists():  # its time tells results from data
+            self._mailbox.started.write()
         if not (self._is_first_host or self._leads_joiner):
             return
         if model is not None:

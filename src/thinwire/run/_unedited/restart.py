@@ -13,7 +13,11 @@ from thinwire._base import log
 from thinwire._base.log.quoting import traceback_of
 from thinwire._base.observing import one_line
 from thinwire.errors import PeerDiedError, ThinwireError, WorkerFailedError
+from thinwire.run._unedited._created import note_creations
 from thinwire.run._unedited._mailbox import MAX_ERROR, TURN, Failure, Mailbox
+
+_WATCHED_UPDATES = 500
+"""Optimizer steps after which no trial begins any more, with room for several optimizers."""
 
 _HEAD_START = 2.0
 """Seconds for which a rank holds back an error that only follows from another rank's."""
@@ -38,6 +42,14 @@ class Restart:
             path = Path(folder, "record.jsonl")
             size = path.stat().st_size if path.exists() else 0
             mailbox.record.write([str(path), size, is_new])
+        self._stop_noting = note_creations(mailbox)
+        self._num_updates = 0
+
+    def on_update(self, *_: object) -> None:
+        """An optimizer takes a step. The later ones needn't pay for the watching of files."""
+        self._num_updates += 1
+        if self._num_updates == _WATCHED_UPDATES:
+            self._stop_noting()
 
     def allow(self) -> None:
         """See `Restarting`."""

@@ -1,0 +1,147 @@
+"""Before a second attempt, the first one's results are moved aside, and nothing else."""
+
+import os
+import subprocess
+import sys
+import textwrap
+
+import pytest
+
+from thinwire.run._unedited._created import set_aside
+from thinwire.run._unedited._mailbox import Mailbox
+
+BEFORE = {"notes.txt": "mine", "runs/exp/log": "old", "output/.keep": "", "archive.bin": "x" * 99}
+
+RANK = """
+import os, shutil, subprocess, sys, tempfile, urllib.request
+from pathlib import Path
+from thinwire.run._unedited._created import note_creations
+from thinwire.run._unedited._mailbox import Mailbox
+
+mailbox = Mailbox(sys.argv[1], 0)
+stop = note_creations(mailbox)
+
+def train():
+    mailbox.started.write()
+    began = mailbox.started.time()
+    while Path(sys.argv[1], "tick").touch() or os.stat(sys.argv[1] + "/tick").st_mtime <= began:
+        pass
+
+def by_another_program(name):
+    subprocess.run([sys.executable, "-s"], input=f"open({name!r}, 'w')".encode(), check=True)
+"""
+
+CASES = {
+    "a folder": ("os.makedirs('a/b')", ["a"]),
+    "an exclusive file": ("open('lock', 'x')", ["lock"]),
+    "a number": ("Path('runs/exp2').mkdir(exist_ok=True)", ["runs/exp2"]),
+    "an output folder": ("Path('output/args.json').write_text('{}')", ["output/args.json"]),
+    "a shell's folder": ("os.system('mkdir -p a/b && cp -r runs a/b/code')", ["a"]),
+    "a link": ("os.symlink('runs', 'latest')", ["latest"]),
+    "a database": ("import sqlite3; sqlite3.connect('a.db').execute('create table t(x)')", ["a.db"]),
+    "a checkpoint that is read again": (
+        """
+        train()
+        descriptor, name = tempfile.mkstemp(dir='.')
+        os.write(descriptor, b'weights')
+        os.replace(name, 'last.pt')
+        open('last.pt').read()
+        """,
+        ["last.pt"],
+    ),
+    "a folder that gets its name last": (
+        "os.mkdir('tmp'); Path('tmp/w').write_text('1'); os.rename('tmp', 'step-1')",
+        ["step-1"],
+    ),
+    "settings that are read again": (
+        "os.mkdir('a'); Path('a/args').write_text('1'); open('a/args').read()",
+        ["a"],
+    ),
+    "older files": (
+        "open('notes.txt', 'a').write('!'); os.rename('runs', 'earlier'); open('archive.bin', 'w')",
+        [],
+    ),
+    "another program's": (
+        """
+        os.makedirs('a/own')
+        by_another_program('a/theirs')
+        by_another_program('beside')
+        """,
+        ["a/own"],
+    ),
+    "a download": (
+        """
+        os.makedirs('data', exist_ok=True)
+        urllib.request.urlretrieve(Path('archive.bin').absolute().as_uri(), 'data/raw')
+        os.makedirs('a')
+        """,
+        ["a"],
+    ),
+    "prepared data": (
+        """
+        if not os.path.exists('data'):
+            os.makedirs('data')
+            Path('data/train').write_text('123')
+        for name in ('train.bin', 'val.bin'):
+            Path(name).write_text('123')
+        open('data/train').read(), open('train.bin').read()
+        os.makedirs('a', exist_ok=True)
+        """,
+        ["a"],
+    ),
+    "caches": (
+        """
+        train()
+        os.environ['HF_HOME'] = os.path.abspath('models')
+        for name in (os.path.expanduser('~/.triton'), 'models', 'token_cache', tempfile.mkdtemp()):
+            os.makedirs(name + '/x')
+        """,
+        [],
+    ),
+    "after the watch": ("stop(); os.mkdir('a')", []),
+}
+
+
+def attempt(tmp_path, code):
+    """Returns the working folder, the paths that have left their place, and the lines."""
+    work = tmp_path / "work"
+    for name, text in BEFORE.items():
+        (work / name).parent.mkdir(parents=True, exist_ok=True)
+        (work / name).write_text(text)
+    for name in ("mailbox", "home", "temporary"):
+        (tmp_path / name).mkdir()
+    (script := tmp_path / "rank.py").write_text(RANK + textwrap.dedent(code))
+    env = os.environ | {"HOME": str(tmp_path / "home"), "TMPDIR": str(tmp_path / "temporary")}
+    subprocess.run([sys.executable, script, tmp_path / "mailbox"], cwd=work, env=env, check=True)
+    before = set(tmp_path.rglob("*"))
+    lines = set_aside(Mailbox(str(tmp_path / "mailbox")), work)
+    gone = {path for path in before if not os.path.lexists(path)}
+    assert len(list(work.glob(".set-aside/*/**/*"))) >= len(gone)
+    return work, sorted(path for path in gone if path.parent not in gone), lines
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", CASES)
+def test_only_the_ranks_own_results_are_moved(tmp_path, case):
+    code, names = CASES[case]
+    work, moved, lines = attempt(tmp_path, code)
+    assert moved == [work / name for name in names]
+    for name in names:
+        (aside,) = work.glob(".set-aside/*")
+        assert os.path.lexists(aside / name)
+        assert lines[0].endswith(f"{aside}: {name}")
+    assert len(lines) == bool(names) + (case == "another program's")
+
+
+@pytest.mark.distributed
+def test_files_of_native_writers_and_outside_the_working_folder_are_moved_too(tmp_path):
+    code = """
+    import safetensors.torch, torch
+    os.mkdir('../results')
+    torch.save(torch.ones(1), '../results/model.pt')
+    safetensors.torch.save_file({'a': torch.ones(1)}, 'model.safetensors')
+    """
+    work, moved, _ = attempt(tmp_path, code)
+    assert moved == [tmp_path / "results", work / "model.safetensors"]
+    (file,) = work.glob(".set-aside/*/outside/**/model.pt")
+    assert file.stat().st_size
