@@ -293,6 +293,7 @@ class _Watch:
         if mailbox.folder and not mailbox.is_restarted:
             folder = report.folder if rank() == 0 else None
             self._restart = Restart(mailbox, folder, report.is_new)
+            observer.before_update.listen(Listener.LAUNCHER, self._restart.on_update)
         self._unequal = None
         is_split = self._spec.name == SPLIT
         if is_split:
