@@ -16,6 +16,7 @@ from thinwire.loop.base._wrappers import (
     unwrapped,
 )
 from thinwire.loop.batches._guards import single_numbers
+from thinwire.loop.batches._orders import holds_rank
 from thinwire.loop.batches._unequal import UnequalBatches
 from thinwire.loop.core._division import Obstacle
 from thinwire.loop.core._loop import Loop
@@ -124,6 +125,7 @@ __all__ = [
     "equalize_by_group",
     "gather_parts",
     "group_rank",
+    "holds_rank",
     "hook_of",
     "is_complete",
     "items_in",

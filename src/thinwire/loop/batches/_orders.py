@@ -64,7 +64,7 @@ class Order:
         self._dataset = dataset
         self._rank = rank
         self._size = size
-        if not any(_rank_names(part, rank) for part in samplers_in(batches, dataset)):
+        if not holds_rank(batches, dataset, rank):
             raise OrderError(NO_RANK)
         try:
             self.length = len(batches)
@@ -131,6 +131,11 @@ def samplers_in(sampler: Any, dataset: Any, depth: int = _DEPTH) -> Iterator[Any
     for name, value in getattr(sampler, "__dict__", {}).items():
         if depth and value is not dataset and _leads_to_sampler(name, value):
             yield from samplers_in(value, dataset, depth - 1)
+
+
+def holds_rank(batches: Any, dataset: Any, rank: int) -> bool:
+    """Whether a batch sampler, or a sampler inside it, divides the data by this process's rank."""
+    return any(_rank_names(part, rank) for part in samplers_in(batches, dataset))
 
 
 def _leads_to_sampler(name: str, value: Any) -> bool:

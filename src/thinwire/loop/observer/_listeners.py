@@ -51,7 +51,7 @@ LOADER = (
 )
 SAMPLER = (Listener.DATA,)
 LENGTH = (Listener.ON_DEMAND, Listener.UNEQUAL)  # only the former changes the answer
-BATCH = (Listener.TIMING, Listener.UNEQUAL)  # cutting a batch counts as loading it
+BATCH = (Listener.GOING_ON, Listener.TIMING, Listener.UNEQUAL)  # cutting counts as loading
 INDICES = (Listener.UNEQUAL,)
 
 WRAPPER = (
@@ -71,6 +71,7 @@ FORWARD = (
     Listener.RECORD,
     Listener.CHECKPOINTS,
     Listener.SERVED,
+    Listener.GOING_ON,  # only notes whether the script evaluates
 )
 AFTER_FORWARD = (Listener.MUTING, Listener.RECORD)
 AFTER_WRAPPER = (Listener.HOOKING, Listener.UNEQUAL, Listener.ON_DEMAND)
