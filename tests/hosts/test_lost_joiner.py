@@ -54,6 +54,8 @@ def test_auto_goes_on_without_a_joiner_that_is_killed_in_an_exchange(pc, tmp_pat
     first, seen = with_fault(pc, tmp_path, "ddp", "auto", fault, "--parts", "1:1:2")
     assert "was killed by SIGKILL" in first.output
     assert first.output.count("sums and gathers of single numbers are estimates") == 1
+    assert first.output.count("evaluations lack the lost rank's part") == 1
+    assert "later evaluations lacked the lost rank's part" in first.output
     assert (seen["twice"], seen["evaluated"]) == (0, [252] * 3)
 
 
@@ -61,7 +63,8 @@ def test_a_trainer_evaluates_all_samples_although_a_host_dies_in_the_evaluation(
     pc, tmp_path, frameworks
 ):
     fault = Fault(kind="host", moment="evaluation")
-    _, seen = with_fault(pc, tmp_path, "trainer", "continuous", fault, "--parts", "1:1:2")
+    first, seen = with_fault(pc, tmp_path, "trainer", "continuous", fault, "--parts", "1:1:2")
+    assert "evaluations lack" not in first.output
     assert (seen["twice"], seen["evaluated"]) == (0, [250] * 4)
 
 
@@ -104,6 +107,9 @@ for x in DataLoader(data, 4, sampler=DistributedSampler(data)):
     optimizer.step()
     samples += len(x)
 print("samples", samples)
+with torch.no_grad():  # on all samples, so it lacks none
+    for x in DataLoader(data, 400):
+        model.eval().module(x)
 if habit == "gather":
     dist.all_gather([torch.empty(4, 16), torch.empty(4, 16)], torch.ones(4, 16))
 if habit == "stage":
@@ -127,6 +133,7 @@ def test_ashl_trains_to_the_end_and_saves_without_its_only_joiner(pc):
     assert (weight - torch.eye(16).roll(1, 0)).abs().max() < 0.1
     assert int(re.search(r"samples (\d+)", first.output)[1]) > 650
     assert not list(first.folder.glob("rescued-*"))
+    assert "evaluations lack" not in first.output
 
 
 def test_a_joiners_error_after_the_training_keeps_nobody_from_saving(pc):
@@ -223,3 +230,77 @@ def test_the_survivors_agree_on_loaded_weights_although_their_sender_is_lost(pc)
     first.ends_with(0, "weights 2.0 2.0")
     survivor.ends_with(0, "weights 2.0 2.0")
     assert "All of them go on from those of rank 2" in first.output
+
+
+FRAMEWORK = """
+import os, time, torch
+from torch.utils.data import DataLoader
+data, held_out = torch.randn(240, 4), torch.arange(22)
+
+def fail_if_due(steps=[]):
+    steps.append(None)
+    time.sleep(0.02)
+    if os.environ["RANK"] == "1" and len(steps) == 10:
+        os._exit(9)
+"""
+
+ACCELERATE = """
+from accelerate import Accelerator
+accelerator = Accelerator()
+net = torch.nn.Linear(4, 4)
+model, optimizer, loader, validation = accelerator.prepare(
+    net, torch.optim.SGD(net.parameters(), 0.1), DataLoader(data, 4), DataLoader(held_out, 4)
+)
+for x in loader:
+    fail_if_due()
+    optimizer.zero_grad()
+    accelerator.backward(model(x).square().mean())
+    optimizer.step()
+model.eval()
+seen, names = [], []
+for index in validation:
+    with torch.no_grad():
+        output = accelerator.pad_across_processes(model(data[index]), dim=1)
+    output, more = accelerator.gather_for_metrics((output, {"index": index}))
+    assert len(output) == len(more["index"])
+    seen += more["index"].tolist()
+    names += accelerator.gather_for_metrics([str(int(i)) for i in index])
+assert names == list(map(str, seen))
+print("evaluated", seen)
+"""
+
+
+def test_accelerates_metrics_get_the_survivors_samples_and_a_line_says_so(pc, frameworks):
+    options = "--method", "continuous:pace=equal", "--parts", "equal"
+    first, _, survivor = start(pc, FRAMEWORK + ACCELERATE, *options, "train.py", hosts=3)
+    for machine in (first, survivor):
+        machine.ends_with(0, f"evaluated {[i for i in range(22) if i // 4 % 3 != 1]}")
+    assert first.output.count("evaluations lack the lost rank's part") == 1
+
+
+LIGHTNING = """
+import lightning as L, torchmetrics
+
+class Model(L.LightningModule):
+    def training_step(self, x):
+        fail_if_due()
+        return self.net(x).square().mean()
+    def validation_step(self, index):
+        self.log("val_loss", self.net(data[index]).square().mean(), sync_dist=True)
+        self.matrix.update(index % 3, index % 3)
+    def on_validation_epoch_end(self):
+        print("evaluated", self.matrix.compute().diagonal().tolist())
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.1)
+
+model = Model()
+model.net, model.matrix = torch.nn.Linear(4, 4), torchmetrics.ConfusionMatrix("multiclass", num_classes=3)
+trainer = L.Trainer(max_epochs=1, logger=False, num_sanity_val_steps=0, enable_progress_bar=False)
+trainer.fit(model, DataLoader(data, 4), DataLoader(held_out, 4))
+"""
+
+
+def test_lightning_validates_with_torchmetrics_and_a_line_says_what_that_lacks(pc, frameworks):
+    first, _ = start(pc, FRAMEWORK + LIGHTNING, "--method", "continuous", "train.py", hosts=2)
+    first.ends_with(0, "evaluated [4, 3, 4]")  # of the even indices
+    assert first.output.count("evaluations lack the lost rank's part") == 1

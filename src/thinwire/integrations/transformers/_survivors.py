@@ -13,6 +13,7 @@ from thinwire._backend.estimates import refuse, repeating_for_lost
 from thinwire._base.observing import tell
 from thinwire._base.patching import patch, substitute
 from thinwire._base.torch_internals import tree_map_only
+from thinwire.integrations._partial_metrics import in_trainer
 from thinwire.wire._lost import lost_hosts_are_allowed
 
 _SHARD = "accelerate.data_loader.BatchSamplerShard"
@@ -42,6 +43,7 @@ def evaluate_among_survivors(
         size, rank = trainer.args.world_size, trainer.args.process_index
         living = [other for other in range(size) if other not in absent]
         with contextlib.ExitStack() as undo:
+            undo.enter_context(in_trainer())
             undo.callback(_leave_out(trainer, absent))
             if absent and can_divide:
                 undo.callback(substitute(f"{_SHARD}.num_processes", len(living), on=shard))

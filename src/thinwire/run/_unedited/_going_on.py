@@ -20,6 +20,7 @@ import torch
 from thinwire._backend import estimates
 from thinwire._backend.group import WireGroup
 from thinwire._base.observing import tell
+from thinwire.integrations._partial_metrics import leave_lost_ranks_out
 from thinwire.loop import rank, size
 from thinwire.loop.interface import (
     Collective,
@@ -38,6 +39,7 @@ from thinwire.loop.interface import (
 from thinwire.methods import SSGD, Auto, load_method
 from thinwire.methods._going_on import goes_on
 from thinwire.report.words import join_words
+from thinwire.run._unedited._evaluations import Evaluations
 from thinwire.run._unedited._mailbox import File, Job, Mailbox
 from thinwire.run._unedited._rescue import Rescue
 from thinwire.wire._lost import Decider, allow_lost_hosts
@@ -49,6 +51,12 @@ connection does."""
 _ESTIMATES = (
     "from now on, the script's sums and gathers of single numbers are estimates, in which the "
     "survivors' values stand in for a lost rank's"
+)
+
+_PARTIAL = (
+    "warning: from now on, the script's evaluations lack the lost rank's part of the samples. Their "
+    "metrics can't be compared with earlier ones, as for choosing the best checkpoint, so evaluate "
+    "the saved models again after the run"
 )
 
 
@@ -95,16 +103,27 @@ class GoingOn:
         self._steps = 0
         self._is_suited = self._is_watching = False
         self._has_estimated = self._has_told_of_estimates = False
+        self._evaluations: Evaluations | None = None
+        self._has_told_of_partial = False
         self._telling = threading.Lock()
         self._pid = os.getpid()
         if not mailbox.may_go_on or not goes_on(load_method(method)):
             return
         allow_lost_hosts(self._decider)
         observer.collective.listen(Listener.GOING_ON, _on_collective)
-        if rank() == 0:
-            self._file = mailbox.go_on
-            observer.before_wrapper.listen(Listener.GOING_ON, self._before_forward)
-            estimates.on_estimate.append(lambda: setattr(self, "_has_estimated", True))
+        if rank() != 0:
+            leave_lost_ranks_out(lambda: None)
+            return
+        self._file = mailbox.go_on
+        self._evaluations = Evaluations(lambda: bool(self._lost_hosts))
+        leave_lost_ranks_out(self._evaluations.on_partial_gather)
+        observer.before_wrapper.listen(Listener.GOING_ON, self._before_forward)
+        estimates.on_estimate.append(lambda: setattr(self, "_has_estimated", True))
+        estimates.on_estimate.append(self._evaluations.check)
+
+    @property
+    def _lacks_samples(self) -> bool:
+        return self._evaluations is not None and self._evaluations.are_partial
 
     def _before_forward(self, forward: Forward) -> None:
         if self._file is None or not forward.trains:
@@ -115,6 +134,8 @@ class GoingOn:
         self._is_suited = loop is not None and isinstance(ddp.process_group, WireGroup)
         if loop is None:
             return
+        if self._evaluations is not None:
+            self._evaluations.follow(ddp.module)
         self._journal = self._journal if loop.journal is None else loop.journal
         self._steps = loop.steps
         global_batch = None if self.unequal is None else self.unequal.global_batch
@@ -147,6 +168,8 @@ class GoingOn:
         text = f"Warning: the run went on without {hosts}. {_left_out_words(self._left_out.total)}."
         if self._has_estimated:
             text += " The script's later sums and gathers of single numbers were estimates."
+        if self._lacks_samples:
+            text += " The script's later evaluations lacked the lost rank's part of the samples."
         if self._journal is not None:
             self._journal.note(text)
         return text
@@ -192,6 +215,7 @@ class GoingOn:
         has_news = self._may_go_on() != file.exists() or self._mailbox.all_lost()
         are_told = all(host.is_told for host in self._lost_hosts)
         has_lines = self._has_estimated != self._has_told_of_estimates or not are_told
+        has_lines = has_lines or self._lacks_samples != self._has_told_of_partial
         return self._update if has_news or has_lines else None
 
     def _update(self) -> None:
@@ -232,6 +256,9 @@ class GoingOn:
         if self._has_estimated and are_told and not self._has_told_of_estimates:
             self._has_told_of_estimates = True
             tell(_ESTIMATES)
+        if self._lacks_samples and are_told and not self._has_told_of_partial:
+            self._has_told_of_partial = True
+            tell(_PARTIAL)
 
 
 def _goes_on(loop: Loop) -> bool:
