@@ -110,3 +110,19 @@ def test_the_scripts_arguments_are_told_from_ours(thinwire, monkeypatch, line, m
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     assert thinwire(*line.split())[0] == 0
     assert [(each.cluster, each.workers, each.arguments) for each in asked] == [meant]
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+def test_the_users_model_survives_a_comparison_and_a_simulation(tmp_path):
+    (tmp_path / "t.py").write_text(SCRIPT + "rank() or torch.save(model.state_dict(), 'final.pt')")
+    (model := tmp_path / "final.pt").write_bytes(b"trained")
+    done = command(tmp_path, "compare t.py --methods alone,ddp --workers 2 --out a -- --steps 5")
+    assert "overwritten or removed final.pt. That is undone" in done.stderr, done.stderr
+    assert model.read_bytes() == b"trained"
+    assert len(list(tmp_path.glob("a/logs/*/written/final.pt"))) == 2
+
+    done = command(tmp_path, "simulate three-pcs t.py --workers 2 --out b -- --steps 5")
+    assert "What was there before is in b/originals" in done.stderr, done.stderr
+    assert (tmp_path / "b/originals/final.pt").read_bytes() == b"trained"
+    assert model.read_bytes() != b"trained"

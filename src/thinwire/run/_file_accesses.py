@@ -16,7 +16,7 @@ import re
 import shlex
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -70,6 +70,8 @@ _EVENTS = frozenset({
     "open", "os.mkdir", "os.rename", "os.remove", "os.symlink", "os.link", "shutil.rmtree",
     "sqlite3.connect", "os.system", "subprocess.Popen",
 })  # fmt: skip
+
+_LISTED = 4
 
 _MOST_WORDS = 200
 """Words of a command line that are taken for paths. A compiler's may have thousands."""
@@ -125,6 +127,19 @@ def watch_files(listener: Callable[[Access], None]) -> Callable[[], None]:
     hook: Any = functools.partial(on_event)
     sys.addaudithook(hook)
     return stop
+
+
+def place_in(folder: Path, path: Path) -> Path:
+    """The relative name under which a file is kept elsewhere, given the script's working folder."""
+    if path.is_relative_to(folder):
+        return path.relative_to(folder)
+    return Path("outside", *path.parts[1:])
+
+
+def listed(paths: Sequence[Path], folder: Path) -> str:
+    """The first few of these paths for a message, as seen from the working folder."""
+    names = [str(x.relative_to(folder) if x.is_relative_to(folder) else x) for x in paths[:_LISTED]]
+    return ", ".join(names) + (f" and {len(paths) - _LISTED:,} more" if paths[_LISTED:] else "")
 
 
 def _accesses(event: str, arguments: tuple[Any, ...]) -> Iterator[Access]:

@@ -23,6 +23,7 @@ from thinwire.report.heading import header
 from thinwire.report.target import target_meaning
 from thinwire.report.words import join_words
 from thinwire.run._simulated._compared import NEEDS_DISTRIBUTE, comparing
+from thinwire.run._simulated._originals import Originals
 from thinwire.run._simulated.script import Scripting, cluster_for, recorded_run, script_settings
 from thinwire.run._tasks.compare import Outcome, Stopped, method_specs
 from thinwire.run._tasks.parts import parts_for, refuse_idle_parts, speed_up_line
@@ -85,12 +86,14 @@ def compare_script(
         progress().print(line)
     failures, starts = [], []
     try:
-        with Recorder(folder) as recorder:
+        with Recorder(folder) as recorder, Originals(folder) as originals:
             recorder.write(header(script_settings(request) | asked, cluster_to_toml(cluster)))
             for number, (method, label) in enumerate(zip(methods, labels, strict=True), start=1):
                 logs = folder / "logs" / re.sub(r"[^\w.=]+", "-", f"{number} {label}")[:100]
                 run, new = f"{label}/{request.seed}", (label, request.seed) not in done
-                if new and (reason := _run(request, cluster, method, shares, recorder, logs)):
+                with originals.run(written=logs / "written"):
+                    reason = new and _run(request, cluster, method, shares, recorder, logs)
+                if reason:
                     failures.append(Failure(run=run, reason=reason))
                 elif (logs / _START).exists():
                     starts.append((logs / _START).read_text("utf-8"))

@@ -20,6 +20,7 @@ import thinwire.loop  # noqa: F401 - what forked processes share
 from thinwire._base.system.processes import die_with_starter
 from thinwire.run._simulated._compared import join_comparison
 from thinwire.run._simulated._guards import install
+from thinwire.run._simulated._originals import keep_originals
 from thinwire.run._unedited._frameworks import place_frameworks
 from thinwire.wire.virtual.remote import attach, session
 
@@ -92,6 +93,7 @@ def _execute(command: Sequence[str]) -> None:
     install(attach(fd, rank, size))
     place_frameworks()
     join_comparison(rank)
+    keep_originals()
     script = command[0]
     sys.argv = list(command)
     folder = os.path.dirname(os.path.abspath(script))

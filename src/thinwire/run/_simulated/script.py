@@ -23,6 +23,7 @@ from thinwire.report import Recorder
 from thinwire.report.heading import header
 from thinwire.report.record import Run
 from thinwire.report.writer import MAX_SPANS, RunWriter, Totals
+from thinwire.run._simulated._originals import Originals
 from thinwire.run._simulated._processes import Processes
 from thinwire.run._tasks.compare import named_cluster
 from thinwire.run.experiment import joules_of
@@ -75,9 +76,9 @@ def run_script(request: Scripting) -> ClockServer:
     cluster = cluster_for(request)
     refuse_used(request.out)
     folder = claim_folder(request.out, "run")
-    with Recorder(folder) as recorder:
+    with Recorder(folder) as recorder, Originals(folder) as originals:
         recorder.write(header(script_settings(request), cluster_to_toml(cluster)))
-        with recorded_run(request, cluster, recorder, folder) as server:
+        with originals.run(), recorded_run(request, cluster, recorder, folder) as server:
             pass
     _summarize(server, folder)
     return server

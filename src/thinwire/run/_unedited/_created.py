@@ -26,7 +26,7 @@ from pathlib import Path
 from types import FrameType
 
 from thinwire._base.system.files import appending, open_descriptor
-from thinwire.run._file_accesses import Access, Kind, watch_files
+from thinwire.run._file_accesses import Access, Kind, listed, place_in, watch_files
 from thinwire.run._unedited._mailbox import Mailbox
 
 ASIDE = ".set-aside"
@@ -182,8 +182,7 @@ def set_aside(mailbox: Mailbox, folder: Path) -> list[str]:
     lines = []
     for tree in _results(mailbox, folder):
         for path in tree.movable():
-            is_inside = path.is_relative_to(folder)
-            name = path.relative_to(folder) if is_inside else Path("outside", *path.parts[1:])
+            name = place_in(folder, path)
             try:
                 (target / name).parent.mkdir(parents=True, exist_ok=True)
                 shutil.move(path, target / name)
@@ -192,11 +191,11 @@ def set_aside(mailbox: Mailbox, folder: Path) -> list[str]:
                 if os.path.lexists(path):
                     lines.append(f"{path} can't be moved aside: {error}")
             else:
-                moved.append(str(name if is_inside else path))
+                moved.append(path)
         if tree.foreign:
             lines.append(f"{tree.root} stays, since the script may not have made {tree.foreign[0]}")
     if moved:
-        names = ", ".join(moved[:4]) + (f" and {len(moved) - 4} more" if moved[4:] else "")
+        names = listed(moved, folder)
         lines.insert(0, f"what the first attempt has created is now in {target}: {names}")
     return lines
 
