@@ -10,12 +10,24 @@ from __future__ import annotations
 from typing import Any
 
 _flags = False
+_is_compared = False
 
 
 def advise_flags(flags: bool) -> None:
     """Say whether the command line gives this process its method. Only launchers call this."""
     global _flags
     _flags = flags
+
+
+def advise_for_comparison() -> None:
+    """This process is a run of `thinwire compare`, whose verdict alone recommends a method."""
+    global _is_compared
+    _is_compared = True
+
+
+def unless_compared(advice: str) -> str:
+    """Return this advice against a loss that is only foreseen. A comparison measures that loss."""
+    return "Check its final loss in the table" if _is_compared else advice
 
 
 def worded(*, code: str, flags: str) -> str:

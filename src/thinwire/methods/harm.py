@@ -10,7 +10,7 @@ from dataclasses import replace
 from torch import nn
 from torch.optim import Optimizer
 
-from thinwire._base.advice import method_words, worded
+from thinwire._base.advice import method_words, unless_compared, worded
 from thinwire.errors import InputError
 from thinwire.methods._fitting import (
     ALL_LINKS_FAST,
@@ -168,8 +168,8 @@ class Cautions:
         better = "diloco" if facts.steps >= steps_needed(DiLoCo, facts) else "ddp"
         self.warn(
             f"may end more than 5 % above DDP's loss: on {facts.ranks} ranks it needs about "
-            f"{needed} steps, and the training has {facts.steps}. Take {method_words(better)}, or "
-            "train longer"
+            f"{needed} steps, and the training has {facts.steps}. "
+            + unless_compared(f"Take {method_words(better)}, or train longer")
         )
 
     def _advise(self, harm: str, without_rule: str) -> None:
