@@ -126,3 +126,12 @@ def test_the_users_model_survives_a_comparison_and_a_simulation(tmp_path):
     assert "What was there before is in b/originals" in done.stderr, done.stderr
     assert (tmp_path / "b/originals/final.pt").read_bytes() == b"trained"
     assert model.read_bytes() != b"trained"
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+def test_a_comparison_leaves_the_choice_of_a_method_to_its_verdict(tmp_path):
+    (tmp_path / "t.py").write_text(SCRIPT)
+    done = command(tmp_path, "compare t.py --methods gtopk --workers 2 -- --steps 20")
+    text = " ".join(done.stdout.split())
+    assert "the training has 20. Check its final loss in the table" in text, done.stderr

@@ -15,6 +15,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from thinwire._base.advice import advise_for_comparison
 from thinwire._base.flat import digest
 from thinwire._base.parts import Parts
 from thinwire.run._unedited._frameworks import redirect_outputs, when_trainer_imported
@@ -64,6 +65,7 @@ def join_comparison(rank: int) -> None:
             trained = (p.detach().flatten() for p in model.parameters() if p.requires_grad)
             start.write_text(" ".join(map(digest, trained)), "utf-8")
 
+    advise_for_comparison()
     impose(MethodSpec.parse(method), note_start, parts or "equal")
     when_trainer_imported(lambda internals: internals.wrap_train(None, _evaluate_first))
     redirect_outputs(start.with_name(_OUTPUT))
