@@ -196,7 +196,9 @@ def test_a_script_that_hangs_on_a_joiner_is_named_with_a_cure_that_holds(pc, met
     joiners[-1].process.send_signal(signal.SIGINT)
     goes_on = "goes on" in cure
     first.ends_with(0 if goes_on else 1)
-    assert [file.name[:5] for file in first.folder.glob("*.pt")] == ["model" if goes_on else "rescu"]
+    assert [file.name[:5] for file in first.folder.glob("*.pt")] == [
+        "model" if goes_on else "rescu"
+    ]
     assert "(tag " not in first.output.partition("If it hangs")[0]
 
 
@@ -294,7 +296,8 @@ class Model(L.LightningModule):
         return torch.optim.SGD(self.parameters(), 0.1)
 
 model = Model()
-model.net, model.matrix = torch.nn.Linear(4, 4), torchmetrics.ConfusionMatrix("multiclass", num_classes=3)
+model.net = torch.nn.Linear(4, 4)
+model.matrix = torchmetrics.ConfusionMatrix("multiclass", num_classes=3)
 trainer = L.Trainer(max_epochs=1, logger=False, num_sanity_val_steps=0, enable_progress_bar=False)
 trainer.fit(model, DataLoader(data, 4), DataLoader(held_out, 4))
 """

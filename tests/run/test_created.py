@@ -38,7 +38,10 @@ CASES = {
     "an output folder": ("Path('output/args.json').write_text('{}')", ["output/args.json"]),
     "a shell's folder": ("os.system('mkdir -p a/b && cp -r runs a/b/code')", ["a"]),
     "a link": ("os.symlink('runs', 'latest')", ["latest"]),
-    "a database": ("import sqlite3; sqlite3.connect('a.db').execute('create table t(x)')", ["a.db"]),
+    "a database": (
+        "import sqlite3; sqlite3.connect('a.db').execute('create table t(x)')",
+        ["a.db"],
+    ),
     "a checkpoint that is read again": (
         """
         train()

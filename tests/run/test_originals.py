@@ -60,7 +60,9 @@ def test_each_method_finds_the_users_files_and_they_come_back(work, capsys, way)
             assert {name: (work / name).read_text() for name in MINE} == MINE
             assert (work / "run" / run / "written" / name).read_text().startswith(run)
     assert sorted(path.name for path in (work / "run").iterdir()) == ["first", "second"]
-    assert f"overwritten or removed {name}. That is undone" in " ".join(capsys.readouterr().err.split())
+    assert f"overwritten or removed {name}. That is undone" in " ".join(
+        capsys.readouterr().err.split()
+    )
 
 
 def test_a_large_file_that_is_changed_in_place_is_named(work, capsys):
@@ -72,7 +74,6 @@ def test_a_large_file_that_is_changed_in_place_is_named(work, capsys):
 
 def test_a_file_that_cant_be_copied_isnt_overwritten(work):
     (work / "run").write_text("no folder")
-    with Originals(work / "run") as originals, pytest.raises(subprocess.CalledProcessError):
-        with originals.run():
-            rank(WAYS["open"][0], "once")
+    with Originals(work / "run"), pytest.raises(subprocess.CalledProcessError):
+        rank(WAYS["open"][0], "once")
     assert (work / "final.pt").read_text() == "trained"

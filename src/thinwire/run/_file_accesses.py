@@ -64,7 +64,7 @@ _NATIVE_WRITERS = {
     "cv2.imwrite": 0,
 }
 """The functions whose files Python doesn't see, each with the position of its path. The first
-three lie below `torch.save` and `save_file`, so they also see callers that the observer leaves out."""
+three lie below `torch.save` and `save_file`. They also see other threads, and thinwire."""
 
 _EVENTS = frozenset({
     "open", "os.mkdir", "os.rename", "os.remove", "os.symlink", "os.link", "shutil.rmtree",

@@ -280,5 +280,7 @@ class Ranks:
             if code:
                 text = f"{rank} {describe_exit(code)}{memory_hint(code)}"
                 disk = full_disk([self._placement.folder])
-                return Failure(f"{text}. {disk}" if disk else text, code if _is_scripts_own(code) else 1)
+                return Failure(
+                    f"{text}. {disk}" if disk else text, code if _is_scripts_own(code) else 1
+                )
         return None

@@ -25,7 +25,7 @@ from thinwire.run._file_accesses import Access, Kind, listed, place_in, watch_fi
 _VARIABLE = "THINWIRE_ORIGINALS"
 
 _LARGEST_GUESS = 1 << 30
-"""Bytes up to which a file is copied although it may only be read, as NumPy maps data by default."""
+"""Bytes up to which a file is copied although it may only be read, as by `numpy.memmap`."""
 
 _REMOVES = re.compile(r"\b(rm|mv)\b")
 
@@ -104,7 +104,9 @@ class Originals:
             progress().print(f"The script has overwritten or removed {names}. {outcome}")
         if self._unkept:
             names = listed(list(self._unkept), self._work)
-            progress().print(f"Warning: the script has changed {names}, which is too large to copy.")
+            progress().print(
+                f"Warning: the script has changed {names}, which is too large to copy."
+            )
 
 
 def _move(source: Path, target: Path) -> None:

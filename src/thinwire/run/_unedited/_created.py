@@ -30,7 +30,7 @@ from thinwire.run._file_accesses import Access, Kind, listed, place_in, watch_fi
 from thinwire.run._unedited._mailbox import Mailbox
 
 ASIDE = ".set-aside"
-"""Scripts don't look into a hidden folder, and it is neither sent nor compared with another host's."""
+"""Scripts don't look into a hidden folder, and no host sends or compares this one."""
 
 _DOWNLOADS = re.compile(r"download|urlretrieve|extract_(archive|member)|://|\b(tar|unzip)\b")
 """Is searched in the names of the calling functions, and in a command line."""
@@ -149,7 +149,7 @@ class _Tree:
                 self.fill(child, created, marks - {_READ} if _BY_COMMAND in marks else set())
 
     def is_result(self, began: float) -> bool:
-        """Whether the script insists on making it, or has written there since the training began."""
+        """Whether the script insists on making it, or has written there during the training."""
         made = {path: marks for path, marks in self.own.items() if _DOWNLOADED not in marks}
         is_insisted_on = any(_INSISTS in marks for marks in made.values())
         is_written = any(not path.is_dir() and path.lstat().st_mtime > began for path in made)

@@ -54,9 +54,9 @@ _ESTIMATES = (
 )
 
 _PARTIAL = (
-    "warning: from now on, the script's evaluations lack the lost rank's part of the samples. Their "
-    "metrics can't be compared with earlier ones, as for choosing the best checkpoint, so evaluate "
-    "the saved models again after the run"
+    "warning: from now on, the script's evaluations lack the lost rank's part of the samples. "
+    "Their metrics can't be compared with earlier ones, as for choosing the best checkpoint, so "
+    "evaluate the saved models again after the run"
 )
 
 

@@ -21,11 +21,11 @@ launcher then writes a file `lost` for each lost joiner, and rank 0 decides.
 
 A rescue (`_rescue.py`). Without `go_on`, that launcher writes the reason into `alone`, and ends the
 other joiners. If `started` exists, it leaves its own ranks running, and rank 0 saves as soon as its
-script needs another rank. While `saving` exists, the launcher kills no rank. `saved` then says where
-the weights are, also after a stop, and the launcher tells the joiners.
+script needs another rank. While `saving` exists, the launcher kills no rank. `saved` then says
+where the weights are, also after a stop, and the launcher tells the joiners.
 
 A lost first host (`_rescue.py`). A joiner's launcher names a folder and that host in `rescue`. Its
-first rank saves its weights there, and answers with `saved`. After any other end, `rescue` is empty.
+first rank saves its weights there, and answers with `saved`. At any other end, `rescue` is empty.
 """
 
 from __future__ import annotations

@@ -284,7 +284,7 @@ class Rescue:
             self._mailbox.saved.write()
 
     def _await_request(self, error: BaseException | None) -> None:
-        """The rank may notice the first host's end before its launcher does, and must outlive that."""
+        """The script may fail of the first host's end before the launcher knows of that."""
         mailbox = self._mailbox
         if error is None or mailbox.stop.exists():
             return
