@@ -180,6 +180,7 @@ _deadlock.STANDSTILL, _transport.STALL, _transport._EVERY = 1.0, 3.0, 0.25
     ("method", "hosts", "cure"),
     [
         ("continuous:pace=equal", 3, "the run goes on without that machine\n"),
+        ("ashl", 2, "the run goes on without that machine\n"),
         ("ssgd", 2, "the run ends with its weights saved on"),
     ],
 )
@@ -199,6 +200,7 @@ def test_a_script_that_hangs_on_a_joiner_is_named_with_a_cure_that_holds(pc, met
     assert [file.name[:5] for file in first.folder.glob("*.pt")] == [
         "model" if goes_on else "rescu"
     ]
+    assert ("Report: " in first.output) == goes_on, first.output
     assert "(tag " not in first.output.partition("If it hangs")[0]
 
 

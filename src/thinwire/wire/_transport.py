@@ -360,7 +360,9 @@ class Transport:
         if self.lost is not None:
             if (rank := self.lost.departure(endpoint.rank, src, key, needs)) is not None:
                 return Arrival(rank, tag, None, self.now())
-            if src == ANY and len(self.lost.ranks) == len(self.gone):
+            # A server of this process may end before the script does.
+            gone = [e for e in self.gone if e < self.size or endpoint.rank >= self.size]
+            if src == ANY and self.lost.ranks and len(self.lost.ranks) == len(gone):
                 return None  # the last survivor's tasks still get messages from its own script
         return self._departure(endpoint, src, tag)
 
