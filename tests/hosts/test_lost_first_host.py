@@ -58,12 +58,12 @@ mailbox.started.write()
 if mailbox.rank == 0:
     mailbox.go_on.write()
 print("training", os.getpid(), flush=True)
-while not (mailbox.rescue.exists() or os.path.exists("fail")):
+while not (mailbox.rescue.read() or os.path.exists("fail")):
     for file in mailbox.all_lost():
         print("lost", file.read()[0], flush=True)
         file.remove()
     time.sleep(0.05)
-if mailbox.rescue.exists():
+if mailbox.rescue.read():
     print("asked to save in", mailbox.rescue.read()[0], flush=True)
 raise SystemExit(3)
 """
