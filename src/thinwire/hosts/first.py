@@ -40,6 +40,7 @@ from thinwire.hosts._ranks.ranks import Ranks, check_processes, readiness, seed_
 from thinwire.hosts._ranks.relaying import open_relay
 from thinwire.hosts._ranks.tunnel import LOOPBACK, loopback_address, relay
 from thinwire.hosts._ranks.watch import (
+    TOGETHER_AGAIN,
     TRUST,
     UNENCRYPTED,
     Watch,
@@ -321,11 +322,7 @@ class _Joiners:
         else:
             names = ", ".join([first, *(channel.peer for channel in self._places)])
             state = f"the run already has its {self._request.hosts} machines: {names}"
-        return (
-            f"{state}. No machine can join after the start. To train with this one, wait for the "
-            f"script's next checkpoint, stop the run on {first} with Ctrl-C, start it again so "
-            "that the script resumes, and join with the new invitation"
-        )
+        return f"{state}. No machine can join after the start. {TOGETHER_AGAIN.format(first=first)}"
 
     def _release(self, channel: Channel) -> None:
         with self._lock:

@@ -36,7 +36,7 @@ _SIGN_EVERY = 1.0
 _QUIET_WAIT = 3.0
 """Seconds for which a joiner waits for the first host's last note without saying so."""
 
-_TOGETHER_AGAIN = (
+TOGETHER_AGAIN = (
     "To train on all machines again, stop the run on {first}, start it again so that the script "
     "resumes from its checkpoint, and join with the new invitation"
 )
@@ -174,7 +174,7 @@ class Watch:
         if is_dropped:
             # This machine has slept, and has missed the word that it was dropped.
             first = self._ranks.names[0]
-            advice = _TOGETHER_AGAIN.format(first=first)
+            advice = TOGETHER_AGAIN.format(first=first)
             raise EndedError(f"{error}, and {first} runs on without this machine. {advice}")
 
     def _tell_of_weights(self, are_lost: bool) -> None:
@@ -235,7 +235,7 @@ class Watch:
         self._running.remove(channel)
         self._channels.remove(channel)
         self._silent.pop(channel, None)
-        advice = _TOGETHER_AGAIN.format(first=self._ranks.names[0])
+        advice = TOGETHER_AGAIN.format(first=self._ranks.names[0])
         channel.end(f"the run has gone on without this machine, because {reason}. {advice}")
         self._tell_joiners(f"the run goes on without {channel.peer}, because {reason}")
 
