@@ -97,7 +97,8 @@ COLLECTIVE = (
     Listener.UNEQUAL,  # compares shapes by a collective, so the ranks must have caught up
     Listener.GOING_ON,  # has the backend estimate the script's own gather, and not that one
 )
-WRITE = (Listener.STOPPING, Listener.FILES)  # a file counts as saved when it has been written
+# For STOPPING, a file counts as saved when it has been written.
+WRITE = (Listener.STOPPING, Listener.UNEQUAL, Listener.FILES)
 WRAPPING = (Listener.START, Listener.HOOKING, Listener.UNEQUAL)
-NEW_PARAMETERS = (Listener.OPTIMIZERS,)
+NEW_PARAMETERS = (Listener.OPTIMIZERS, Listener.UNEQUAL)
 END = (Listener.WAITS,)
