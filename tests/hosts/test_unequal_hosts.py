@@ -165,6 +165,18 @@ def test_a_script_that_gathers_in_each_step_is_never_tried(pcs):
     assert "starts again" not in pcs[0].output
 
 
+def test_a_stage_that_a_child_process_has_trained_is_never_repeated(pcs):
+    first, joiner = pcs
+    stages = "import runpy, subprocess, sys\n"
+    stages += "subprocess.run([sys.executable, 'train.py', 'gather'], check=True)\n"
+    stages += "runpy.run_path('train.py')\n"
+    first.write({"stages.py": stages})
+    joiner.join(first.host("--send", "train.py", "stages.py", "shape")).ends_with(0)
+    first.ends_with(0, "because the script has trained before")
+    assert "starts again" not in first.output
+    assert json.loads((first.folder / "end-0.json").read_text())["sizes"] == [32] * 60
+
+
 def test_a_failure_after_the_trial_ends_the_run_and_names_the_flag(pcs):
     first, joiner = pcs
     joiner.join(first.host("--require-all", "train.py", "late")).ends_with(1)

@@ -35,6 +35,7 @@ from thinwire.loop.batches._sizes import (
 )
 from thinwire.loop.batches._takeover import GrownLoss
 from thinwire.loop.batches._trial import EQUAL_FLAG, Trial, sizes_words
+from thinwire.loop.batches._work import TRAINED
 from thinwire.loop.core._division import Cause, Division, Obstacle
 from thinwire.loop.core._steps import takes_local_steps
 from thinwire.loop.hooks._base import AbstractHook
@@ -51,6 +52,12 @@ _INTERVAL = 1.0
 
 _TRIAL_STEPS = 10
 """Unequal steps that end the trial. Many scripts do something of their own in every tenth."""
+
+_LATEST_TRIAL = 30
+"""The last step in which a trial may begin. Interrupted first steps can put it off until then."""
+
+_LONGEST_TRIAL = 100
+"""The step from which the next meeting ends a trial, however few of its steps were unequal."""
 
 _UNCLEAR_STEPS = 50
 """Unequal steps for which SGD bears equal weights. If the loss is a mean, they add 4 % to the
@@ -94,6 +101,7 @@ class Balancer:
         loss: the kind of the script's loss.
         grown_loss: shows how a takeover has changed the loss.
         division: that of the present stage, which gets each decision.
+        stage: the endpoint of the present stage, by which that is known.
         is_active: whether the ranks still meet.
     """
 
@@ -108,18 +116,18 @@ class Balancer:
         fixed: tuple[float, ...] | None,
         on_end: Callable[[], None],
     ):
-        self.reporter = Reporter(feed)
+        self.reporter = Reporter(feed, trial)
         self.reporter.compares = policy is Policy.FIXED
         self.loss = LossKind()
         self.grown_loss = GrownLoss()
         self.division = Division()
+        self.stage: object = None
         self.is_active = True
         self._feed = feed
         self._trial = trial
         self._policy = policy
         self._fixed = fixed
         self._on_end = on_end
-        self._stage: object = None
         self._rule: ShareRule | None = None
         self._least = 1
         self._changes_at = 0
@@ -132,10 +140,11 @@ class Balancer:
 
     def attach(self, hook: AbstractHook) -> None:
         """Follow this hook's present loops, unless it does already. All ranks call."""
-        if hook.comm is self._stage or not self.is_active:
+        if hook.comm is self.stage or not self.is_active:
             return
         self.hook = hook
-        self._stage = hook.comm
+        self._trial.work.on_stage()
+        self.stage = hook.comm
         hook.division.sizes = self._sizes
         hook.division.batch_obstacle = self.division.batch_obstacle
         self.division = hook.division
@@ -155,16 +164,17 @@ class Balancer:
             self._trial.end()
             self._on_end()
 
-    def end_shares(self, reason: str) -> None:
+    def end_shares(self, reason: str) -> bool:
         """Make measured batches equal without a meeting, since the model may take no further step.
-        All ranks call at the same place of the script."""
+        All ranks call at the same place of the script. Returns whether they were unequal."""
         if self._fixed or not self._sizes or self._feed.current is None:
-            return
+            return False
         self._feed.set_shares(self._feed.current.end, (), 1)
         self.hook.say(f"the ranks' batches are equal again, because {reason}")
         obstacle = Obstacle(reason, Cause.DOUBT)
         self._keep_equal(obstacle)
         self.leave(obstacle)
+        return True
 
     def gradient_weight(self) -> float:
         """The factor on the loss of the present batch. With equal weights the mean of the ranks'
@@ -305,9 +315,16 @@ class Balancer:
         if not self.is_active:
             return
         tried = min(report.unequal_steps for report in reports)
+        if tried and self.reporter.computation is not None:
+            self._trial.borne.add(self.reporter.computation)
         if tried >= _TRIAL_STEPS or (tried and not self._sizes):
             self._trial.end()
             self._feed.allowed_skips = 2
+        elif self._trial.is_on and self.meetings.read_at >= _LONGEST_TRIAL:
+            self._trial.end()
+            if not tried and self._policy is Policy.IF_UNEVEN:
+                self._end_untried(TRAINED, reports, timings)
+                return
         if tried >= _UNCLEAR_STEPS and self._lacks_weights():
             if not self._fixed:
                 self._end_with(Obstacle(_UNCLEAR, Cause.DOUBT), reports, timings)
@@ -390,9 +407,33 @@ class Balancer:
         if sizes == rule.equal:
             self._end_with(Obstacle(_why_no_room(limits, timings), Cause.NO_GAIN), reports, timings)
             return False
+        is_borne = all(report.is_borne for report in reports)
+        if self._policy is Policy.IF_UNEVEN and not is_borne and (work := self._work_in(reports)):
+            self._end_untried(work, reports, timings)
+            return False
         rule.change(sizes, timings)
         self._has_tried = True
         return True
+
+    def _work_in(self, reports: Sequence[Report]) -> str:
+        """Why it is too late for a trial; "" if it isn't."""
+        is_late = self._trial.has_begun or self.meetings.read_at > _LATEST_TRIAL
+        return next((report.work for report in reports if report.work), TRAINED if is_late else "")
+
+    def _end_untried(self, work: str, reports: Sequence[Report], timings: Sequence[Timing]) -> None:
+        """Nothing could undo a failure any more, so the script gets the batches that it expects."""
+        reason = f"{work}, and a failed trial of unequal ones would lose that work"
+        if not self._trial.has_told_of_work:
+            self._trial.has_told_of_work = True
+            self._say(
+                f"the ranks' batches stay equal{_although(timings)}, because {reason}. "
+                "--parts auto tries them anyway"
+            )
+        if self._sizes:
+            self._apply((), reports)
+        obstacle = Obstacle(reason, Cause.DOUBT)
+        self._keep_equal(obstacle)
+        self.leave(obstacle)
 
     def _apply(self, sizes: Sizes, reports: Sequence[Report]) -> int:
         """Give the feed new sizes, or with none equal ones. Returns about their first step."""
@@ -402,7 +443,7 @@ class Balancer:
         position = max(report.reach for report in reports) + margin
         self.division.sizes = sizes
         if sizes:
-            self._trial.use(sizes)
+            self._trial.use(sizes, has_work=bool(self._work_in(reports)))
         if self._feed.current is not None:
             parts = self._fixed if sizes and self._fixed else sizes
             self.reporter.applied_at = self._feed.set_shares(position, parts, self._least)

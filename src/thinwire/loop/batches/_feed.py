@@ -79,6 +79,7 @@ class Feed:
         shapes_vary: whether the inputs' sizes have depended on more than their number of samples.
         num_requests: how often a loader has been asked for a batch.
         lost: returns the lost ranks whose samples the others take over.
+        before_pass: called before a new pass over any loader draws its first batch.
     """
 
     def __init__(
@@ -97,6 +98,7 @@ class Feed:
         self.shapes_vary = False
         self.num_requests = 0
         self.lost: Callable[[], Sequence[int]] = tuple
+        self.before_pass: Callable[[], None] = lambda: None
         self._rank = rank
         self._size = size
         self._fixed = fixed
@@ -190,6 +192,7 @@ class Feed:
         known = self._passes.get(iterator)
         if known is not None and known.indices is loader_parts(iterator)[0]:
             return known
+        self.before_pass()
         offset = 0 if self.current is None else self.current.end
         new = self._passes[iterator] = Pass(iterator, offset, self._rank, self._size)
         if self._fixed is not None and new.order is not None:

@@ -117,7 +117,7 @@ class Meetings:
     # The steps.
 
     @property
-    def _count(self) -> int:
+    def count(self) -> int:
         """The steps of this stage, as all ranks count them."""
         loop = self._loop
         if loop is None or not self._has_stepped:
@@ -128,7 +128,7 @@ class Meetings:
 
     @property
     def _is_timed(self) -> bool:
-        return self._is_active and not self._is_posted and self._time_from <= self._count + 1
+        return self._is_active and not self._is_posted and self._time_from <= self.count + 1
 
     def _before_step(self) -> None:
         loop = self._loop
@@ -142,14 +142,14 @@ class Meetings:
             return
         self._finish_computing()
         self._post_if_due()
-        if self._is_posted and self._count + 1 >= self.read_at:
+        if self._is_posted and self.count + 1 >= self.read_at:
             self._meet(is_over=False)
 
     def _after_step(self) -> None:
         is_usual = self._reporter.end_step(self._division.sizes)
         if self._is_active:
             self._reporter.memory.end_step(self._device)
-        if self._is_active and not self._is_posted and self._time_from <= self._count:
+        if self._is_active and not self._is_posted and self._time_from <= self.count:
             self._wait_for_device()
             if not is_usual:
                 self.timer.pause()
@@ -162,7 +162,7 @@ class Meetings:
             self.optimizer = optimizer
             self._steps += 1
             self._after_step()
-            if self._is_active and self._is_posted and self._count >= self.read_at:
+            if self._is_active and self._is_posted and self.count >= self.read_at:
                 self._meet(is_over=False)
 
     def _before_finish(self) -> None:
@@ -184,7 +184,7 @@ class Meetings:
     # The reports.
 
     def _post_if_due(self) -> None:
-        if self._is_active and not self._is_posted and self._count >= self.post_at:
+        if self._is_active and not self._is_posted and self.count >= self.post_at:
             self._is_posted = True
             with self._aside():
                 report = self._reporter.report(self._hook.model, self._timing(), self._rates())

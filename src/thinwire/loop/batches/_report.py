@@ -14,6 +14,7 @@ from thinwire.loop.batches._feed import Feed, has_batch_norm
 from thinwire.loop.batches._passes import GlobalBatch
 from thinwire.loop.batches._room import Room, RoomMeter
 from thinwire.loop.batches._sizes import Sizes, Timing
+from thinwire.loop.batches._trial import Computation, Trial
 from thinwire.loop.core._division import Obstacle
 from thinwire.tasks.fingerprint import data_fingerprint
 
@@ -50,6 +51,8 @@ class Report(msgspec.Struct, kw_only=True):
         room: its GPU's memory.
         shapes_vary: see `Feed`.
         losses: the position, the sizes and its loss in some of the last unequal global batches.
+        work: why its script must not start again; "" if it may.
+        is_borne: whether an equal training of its script has borne unequal batches.
     """
 
     timing: Timing | None
@@ -70,6 +73,8 @@ class Report(msgspec.Struct, kw_only=True):
     room: Room | None
     shapes_vary: bool
     losses: list[tuple[int, list[int], float]]
+    work: str
+    is_borne: bool
 
 
 class Reporter:
@@ -77,6 +82,7 @@ class Reporter:
 
     Args:
         feed: cuts the global batches.
+        trial: that of this process.
 
     Attributes:
         obstacle: see `Report`. The feed's own is added to it.
@@ -86,9 +92,10 @@ class Reporter:
         compared: the batch sampler whose data the ranks have compared.
         applied_at: see `Report`.
         memory: measures the room.
+        computation: that of this training; None before its first backward pass.
     """
 
-    def __init__(self, feed: Feed):
+    def __init__(self, feed: Feed, trial: Trial):
         self.obstacle: Obstacle | None = None
         self.doubt: Obstacle | None = None
         self.is_inside_step = False
@@ -96,7 +103,9 @@ class Reporter:
         self.compared: Any = None
         self.applied_at = 0
         self.memory = RoomMeter()
+        self.computation: Computation | None = None
         self._feed = feed
+        self._trial = trial
         self._step_batches: list[GlobalBatch | None] = []  # of the step under way
         self._batch_counts: deque[int] = deque(maxlen=_KEPT_STEPS)
         self._unequal_steps = 0
@@ -189,4 +198,6 @@ class Reporter:
             room=self.memory.room(next(model.parameters()).device),
             shapes_vary=feed.shapes_vary,
             losses=losses,
+            work=self._trial.work.reason,
+            is_borne=self.computation in self._trial.borne,
         )

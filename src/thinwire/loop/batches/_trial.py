@@ -2,14 +2,29 @@
 
 from __future__ import annotations
 
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 from thinwire.errors import InputError
 from thinwire.loop.batches._sizes import Sizes
+from thinwire.loop.batches._work import Work
 from thinwire.loop.launch import current_launch
 from thinwire.report.words import join_words
 
 EQUAL_FLAG = "--parts equal"
+
+
+class Computation(NamedTuple):
+    """What a training computes. If one has borne unequal batches, an equal one needs no trial.
+
+    Attributes:
+        layers: the classes of the model and of its modules.
+        batch: the script's batch size.
+        loss: the operations between the loss and the model's output.
+    """
+
+    layers: tuple[type, ...]
+    batch: int
+    loss: tuple[str, ...]
 
 
 class Trial:
@@ -18,10 +33,13 @@ class Trial:
 
     Attributes:
         is_on: whether those steps are under way.
-        has_begun: whether they ever were.
+        has_begun: whether the ranks have ever got unequal batches.
         sizes: the ranks' last unequal sizes; none before the trial.
         smallest: the smallest batch that any rank has been given; 0 before the trial.
         grown_to: this rank's batch since it takes over a lost rank's samples; 0 before.
+        work: what a second start would lose.
+        borne: the trainings that have taken steps with unequal batches.
+        has_told_of_work: whether a line has said that it is too late for a trial.
     """
 
     def __init__(self) -> None:
@@ -30,15 +48,20 @@ class Trial:
         self.sizes: Sizes = ()
         self.smallest = 0
         self.grown_to = 0
+        self.work = Work(on_other_training=self.end)
+        self.borne: set[Computation] = set()
+        self.has_told_of_work = False
 
-    def use(self, sizes: Sizes) -> None:
-        """The ranks are about to get these sizes. The first ones begin the trial."""
+    def use(self, sizes: Sizes, has_work: bool) -> None:
+        """The ranks are about to get these sizes. The first ones begin the trial, unless some rank
+        has work to lose."""
         self.sizes = sizes
         self.smallest = min(self.smallest or sizes[0], *sizes)
-        if not self.has_begun:
-            self.has_begun = self.is_on = True
+        if not (self.has_begun or has_work):
+            self.is_on = True
             if (restart := current_launch().restart) is not None:
                 restart.allow()
+        self.has_begun = True
 
     def end(self) -> None:
         """The script has borne unequal batches, or its training is over."""

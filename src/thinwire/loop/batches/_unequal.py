@@ -8,6 +8,7 @@ has DDP's samples. This file connects the parts with the script's calls:
     _balancer.py                      decides, by _sizes.py, _room.py and _loss_kind.py
     ../core/_division.py              holds what is decided, and why batches stay equal
     _guards.py, _trial.py             notice what assumes equal batches, and act on it
+    _work.py                          says when it is too late for a trial
     _takeover.py                      gives a lost rank's samples to the others
 """
 
@@ -18,6 +19,7 @@ import os
 import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
+from itertools import takewhile
 from typing import Any, cast
 
 import torch
@@ -28,6 +30,7 @@ from thinwire._base.fibers import inside_backward
 from thinwire._base.observing import tell
 from thinwire._base.parts import Parts
 from thinwire._base.torch_internals import inside_join, tree_leaves, tree_map_only
+from thinwire.loop.base._optimizer import optimized
 from thinwire.loop.batches._balancer import Balancer, Policy
 from thinwire.loop.batches._feed import Feed, tensors_in
 from thinwire.loop.batches._guards import (
@@ -39,7 +42,7 @@ from thinwire.loop.batches._guards import (
 )
 from thinwire.loop.batches._orders import refuse_collective, samplers_in
 from thinwire.loop.batches._passes import GlobalBatch
-from thinwire.loop.batches._trial import EQUAL_FLAG, Trial
+from thinwire.loop.batches._trial import EQUAL_FLAG, Computation, Trial
 from thinwire.loop.core._division import Cause, Obstacle
 from thinwire.loop.core._losses import nodes_behind
 from thinwire.loop.data._checks import OWN_DATA
@@ -87,9 +90,10 @@ class UnequalBatches:
         self._is_on = True
         self._feed = Feed(rank(), size(), self._fixed, self._on_fixed, self.trial.fail)
         self._feed.lost = self._lost
+        self._feed.before_pass = self._before_pass
         self._balancer: Balancer | None = None
         self._has_successor = False  # whether a model was wrapped after the balancer's had begun
-        self._tried_kind: type | None = None
+        self._has_new_optimizer = False  # since the last training pass
         self._suspect: Obstacle | None = None
         self._has_evaluated = False
         self._is_own_loss = False
@@ -109,9 +113,11 @@ class UnequalBatches:
         self._sampler_length = SamplerLength(self._on_length, self.undo)
         events = (
             (observer.wrapping, self._on_wrap),
+            (observer.new_parameters, self._on_parameters),
             (observer.before_wrapper, self._before_forward),
             (observer.after_wrapper, self._after_forward),
             (observer.backward, self._on_backward),
+            (observer.gradient, self._on_gradient),
             (observer.loss, self._on_loss),
             (observer.collective, self._on_collective),
             (observer.message, self._on_collective),
@@ -125,7 +131,25 @@ class UnequalBatches:
         balancer = self._balancer
         if balancer is not None and balancer.hook.model is not ddp.module:
             self._has_successor = True
+            self.trial.work.on_stage()
             balancer.end_shares("the script wraps another model")
+
+    def _on_parameters(self, plain: Callable[..., None], optimizer: Any, group: Any) -> None:
+        plain(optimizer, group)
+        if self._balancer is not None and len(optimizer.param_groups) == 1:
+            own = set(map(id, self._balancer.hook.model.parameters()))
+            self._has_new_optimizer |= not own.isdisjoint(map(id, optimized(optimizer)))
+
+    def _before_pass(self) -> None:
+        """A new stage may have another loss, which no trial has shown to bear unequal batches."""
+        if self._has_new_optimizer and self._balancer is not None:
+            self._has_successor |= self._balancer.end_shares("the script makes another optimizer")
+
+    def _on_write(self, write: Callable[..., Any], content: list[Any], file: str) -> Any:
+        if self._balancer is not None and not self.trial.has_begun:
+            steps = self._balancer.meetings.count
+            self.trial.work.on_write(content, self._balancer.hook.model, steps)
+        return write(content, file)
 
     def _on_schedule(self, schedule: Schedule) -> None:
         self._feed.named = getattr(schedule.loader, "batch_sampler", None)
@@ -138,6 +162,8 @@ class UnequalBatches:
             self._has_evaluated = True
             self._feed.on_evaluation()
             return
+        self.trial.work.on_forward()
+        self._has_new_optimizer = False
         balancer = self._balancer_for(ddp)
         self._overwritten = deque(maxlen=_KEPT_NUMBERS)
         is_elsewhere = self._has_evaluated or self._feed.is_elsewhere
@@ -159,8 +185,9 @@ class UnequalBatches:
         """The call may have begun a new stage of the training."""
         self._reshaping.close()
         if self._is_on and forward.trains:
-            self._balancer_for(forward.module)
-            for tensor in tensors_in([output]) if self._is_divided else ():
+            balancer = self._balancer_for(forward.module)
+            is_first = balancer is not None and balancer.reporter.computation is None
+            for tensor in tensors_in([output]) if is_first or self._is_divided else ():
                 node: Any = tensor.grad_fn  # torch's annotation makes `metadata` a method
                 if node is not None:
                     node.metadata[_OUTPUT] = True
@@ -171,16 +198,18 @@ class UnequalBatches:
         if hook is None or not hasattr(hook, "comm") or hook.comm.size == 1:
             return None
         is_other = balancer is not None and balancer.hook.model is not hook.model
-        if balancer is None or (is_other and (balancer.hook.closed or self._has_successor)):
+        if balancer is None or self._follows(balancer, hook):
             if balancer is not None:
                 balancer.end_shares(_SEVERAL_MODELS)
                 balancer.leave(Obstacle(_SEVERAL_MODELS, Cause.DOUBT))
-            if not self._is_on or (policy := self._policy_for(hook)) is None:
+            elif current_launch().restart is not None:
+                self.undo.callback(observer.write.listen(Listener.UNEQUAL, self._on_write))
+            if not self._is_on:
                 return None
+            policy = self._policy_for(hook)
             balancer = Balancer(self._feed, self.trial, policy, self._fixed, self._on_end)
             self._balancer = balancer
             self._has_successor = False
-            self._tried_kind = type(hook.model)
         elif is_other:
             balancer.reporter.obstacle = Obstacle(_SEVERAL_MODELS)
             balancer.end_shares(_SEVERAL_MODELS)
@@ -199,12 +228,15 @@ class UnequalBatches:
             self._say_if_asked(_JOIN.reason)
         return balancer
 
-    def _policy_for(self, hook: AbstractHook) -> Policy | None:
+    def _follows(self, balancer: Balancer, hook: AbstractHook) -> bool:
+        """Whether this hook's training comes after the balancer's, and gets shares of its own."""
+        if balancer.hook.model is not hook.model:
+            return balancer.hook.closed or self._has_successor
+        return self._has_successor and hook.comm is not balancer.stage and not balancer.is_active
+
+    def _policy_for(self, hook: AbstractHook) -> Policy:
         if self._parts is not None:
             return Policy.FIXED if self._fixed else Policy.MEASURED
-        if self.trial.has_begun:
-            # Another model may not bear unequal batches, and the ranks can't start again any more.
-            return Policy.IF_UNEVEN if type(hook.model) is self._tried_kind else None
         by_default = hook.goes_by_speed and current_launch().restart is not None
         return Policy.IF_UNEVEN if by_default else Policy.ADVICE
 
@@ -232,7 +264,7 @@ class UnequalBatches:
 
     def _on_fixed(self, global_batch: GlobalBatch) -> None:
         if global_batch.is_full:
-            self.trial.use(global_batch.sizes)
+            self.trial.use(global_batch.sizes, has_work=bool(self.trial.work.reason))
 
     # A lost rank.
 
@@ -271,12 +303,15 @@ class UnequalBatches:
     def _on_backward(self, plain: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         if inside_backward():  # a checkpointed layer's pass has the weight in its gradients
             return plain(*args, **kwargs)
+        self.trial.work.on_backward()
         is_first = self._feed.on_backward()
         self._is_own_loss = False
         balancer = self._balancer
         global_batch = self._feed.global_batch
         if balancer is None or global_batch is None:
             return plain(*args, **kwargs)
+        if balancer.reporter.computation is None:
+            balancer.reporter.computation = self._computation(balancer, args, kwargs)
         if is_first:  # a later pass, as of a probe, may follow the sums for a log
             balancer.grown_loss.before_backward(self._feed.num_requests)
         if global_batch.is_divided:
@@ -285,6 +320,21 @@ class UnequalBatches:
             plain(*args, **kwargs)
         if balancer.is_active:
             balancer.reporter.memory.after_backward(global_batch.sizes[balancer.hook.comm.rank])
+
+    def _on_gradient(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if self._balancer is None:  # inside a wrapped model's step, these only give penalties
+            self.trial.work.on_backward()
+        return plain(*args, **kwargs)
+
+    def _computation(self, balancer: Balancer, args: Any, kwargs: Any) -> Computation:
+        assert self._feed.current is not None
+        nodes = nodes_behind(tree_leaves(args[0] if args else kwargs["tensors"]))
+        of_loss = takewhile(lambda node: _OUTPUT not in node.metadata, nodes)
+        return Computation(
+            layers=tuple(map(type, balancer.hook.model.modules())),
+            batch=self._feed.current.batch,
+            loss=tuple(node.name() for node in of_loss),
+        )
 
     def _weighted_backward(
         self, balancer: Balancer, plain: Callable[..., None], *args: Any, **kwargs: Any
