@@ -324,6 +324,8 @@ class _Watch:
         """See `Launch`."""
         if not self.started:
             log.note_environment()
+            if self._unequal is not None and self._handover.started.exists():
+                self._unequal.trial.work.note_other_training()  # in another of its processes
         leads_host = local_rank(rank()) == 0
         if not self.started and leads_host and size() > 1 and not self._request.quiet:
             explain(f"{self._program.name} trains with {self._label(model)} on {size()} ranks")
