@@ -68,7 +68,8 @@ def test_a_trainer_evaluates_all_samples_although_a_host_dies_in_the_evaluation(
     assert (seen["twice"], seen["evaluated"]) == (0, [250] * 4)
 
 
-def test_a_joiners_error_is_not_taken_for_a_break_out_of_the_loop(pc, tmp_path):
+def test_a_joiners_error_is_not_taken_for_a_break_out_of_the_loop(pc, tmp_path, monkeypatch):
+    monkeypatch.setenv("THINWIRE_VERBOSE", "1")
     fault = Fault(kind="exception", moment="step", rank=1, step=2)
     first, _ = with_fault(pc, tmp_path, "ddp", "adsp", fault)
     assert "assigns the loader's batches by speed" in first.output

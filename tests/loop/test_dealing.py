@@ -76,6 +76,7 @@ def script(method="ashl", rows=120, fast=0, checks=False, spread=0.0, **loading)
         contextlib.redirect_stderr(io.StringIO()) as printed,
         tw.ddp_hook(model, method=method, deadline=60) as hook,
     ):
+        monkeypatch.setenv("THINWIRE_VERBOSE", "1")
         monkeypatch.setattr(Desk, "answer", with_given_speed)
         monkeypatch.setattr(_links, "time_all_reduce", lambda *_: (0.0, 0.1))
         monkeypatch.setattr(StepTimer, "_busy", lambda _: next(clock))

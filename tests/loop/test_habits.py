@@ -147,6 +147,7 @@ def logged(folder, launch):
 def launch(folder, flags, number, kill_after=None):
     command = [sys.executable, "-m", "thinwire", "run", "--hosts", "1", "--processes", "2", *flags]
     env, limit = os.environ | {"LAUNCH": str(number)}, time.monotonic() + 240
+    env["THINWIRE_VERBOSE"] = "1"
     with open(folder / "output", "a") as output:
         run = subprocess.Popen([*command, "train.py"], cwd=folder, env=env, stderr=output)
     try:

@@ -445,8 +445,11 @@ def test_a_loop_that_allows_no_batches_on_demand_gets_unequal_ones(method):
     assert "slowest sets the pace" not in run.told
 
 
-@pytest.mark.parametrize(("method", "size"), [("ashl", {16}), ("auto", {16, 24, 8})])
-def test_ashl_prefers_batches_on_demand_and_auto_unequal_ones(method, size, monkeypatch):
+@pytest.mark.parametrize(
+    ("method", "size", "verbose"), [("ashl", {16}, 1), ("ashl", {16}, 0), ("auto", {16, 24, 8}, 1)]
+)
+def test_ashl_prefers_batches_on_demand_and_auto_unequal_ones(method, size, verbose, monkeypatch):
+    monkeypatch.setenv("THINWIRE_VERBOSE", str(verbose))
     # The check would take this whole file for the script, and the sizes for a count that it keeps.
     monkeypatch.setattr("thinwire.loop.dealing._source.LoopCheck._read", lambda *_: "")
     with unequal() as run, (loaders := DealtLoaders()).undo:
@@ -461,7 +464,7 @@ def test_ashl_prefers_batches_on_demand_and_auto_unequal_ones(method, size, monk
                 optimizer.zero_grad()
                 sizes.append(len(x))
     assert set(itertools.chain(*gathered(sizes))) == size
-    assert ("assigns the loader's batches by speed" in run.told) == (method == "ashl")
+    assert ("assigns the loader's batches by speed" in run.told) == (method == "ashl" and verbose)
 
 
 @pytest.mark.parametrize(("slow", "advice"), [(0.01, ""), (0.1, "try that of rank 0 alone")])

@@ -21,10 +21,10 @@ import torch
 from torch.utils.data import Sampler
 
 from thinwire._base import log
-from thinwire._base.observing import one_line
 from thinwire.loop.base._generators import Generators
 
 NO_RANK = "the loader's sampler doesn't divide the data by a rank that it holds"
+_NO_COPY = "the other ranks' batches can't be worked out from the loader's sampler"
 
 _GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
 
@@ -71,7 +71,7 @@ class Order:
             self._before = _twin(batches, dataset, {})
         except Exception as error:  # a user's class may do anything
             log.tolerated("copying a sampler", error)
-            raise OrderError(f"the loader's sampler can't be copied ({one_line(error)})") from None
+            raise OrderError(_NO_COPY) from None
 
     @functools.cached_property
     def global_batches(self) -> list[tuple[list[Any], ...]]:
@@ -113,7 +113,7 @@ class Order:
             raise
         except Exception as error:
             log.tolerated("iterating a sampler's copy", error)
-            raise OrderError(f"a copy of the loader's sampler fails ({one_line(error)})") from None
+            raise OrderError(_NO_COPY) from None
         finally:
             _copying.is_on = False
 

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 from torch.utils.data import BatchSampler
 
-from thinwire._base.observing import tell
+from thinwire._base.observing import explain
 from thinwire.loop.base._settings import same_setting
 from thinwire.loop.core._division import Cause, Obstacle
 from thinwire.loop.data._checks import expect_lookup
@@ -106,7 +106,9 @@ class Epochs:
         vars(self.loader)["_iterator"] = None  # its persistent workers would idle beside ours
         if not (training.has_dealt or self._comm.rank):
             name = type(self._loop.method).__name__
-            tell(f"{name} assigns the loader's batches by speed; each still comes once an epoch")
+            explain(
+                f"{name} assigns the loader's batches by speed; each still comes once an epoch"
+            )
         self.has_dealt = training.has_dealt = training.busy = True
         size, taken = self._comm.size, self.dealer.num_taken
         first_batches = self.dealer.order[self._comm.rank : self._given * size : size]
