@@ -6,7 +6,8 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from thinwire.loop.base._control import AbstractGather
+from thinwire.loop.base._control import Control
+from thinwire.loop.base._reports import ReportExchange
 
 _LEAST_STEPS = 16
 _LEAST_SECONDS = 1.0
@@ -35,34 +36,25 @@ class Reviews:
     """A review sends a report, and reads those of the review before. So no rank waits for one.
 
     Args:
-        gather: carries the reports.
-        size: the number of ranks.
-
-    Attributes:
-        due: the global step of the next review; infinite once the ranks can't meet any more.
+        control: reaches the other ranks.
     """
 
-    def __init__(self, gather: AbstractGather, size: int):
-        self.due: float = _LEAST_STEPS
-        self._gather = gather
-        self._size = size
-        self._has_posted = False
+    def __init__(self, control: Control):
+        self._exchange = ReportExchange(control, "reviews of auto", TimesReport)
+        self._due = _LEAST_STEPS
 
     @property
-    def is_held(self) -> bool:
-        """Whether the ranks still meet."""
-        return self.due < math.inf
+    def due(self) -> float:
+        """The global step of the next review; infinite once the ranks can't meet any more."""
+        return self._due if self._exchange.is_open else math.inf
 
     def restart(self, steps: int) -> None:
         """Count from here: the first choice is made, or a checkpoint is loaded."""
-        if self.is_held:
-            self.due = steps + _LEAST_STEPS
+        self._due = steps + _LEAST_STEPS
 
     def leave(self) -> None:
         """This rank comes to no further review."""
-        if self.is_held:
-            self.due = math.inf
-            self._gather.leave()
+        self._exchange.leave()
 
     def hold(self, own: TimesReport, steps: int, is_watching: bool) -> list[TimesReport]:
         """Return all ranks' last reports, or none. All ranks call at the same step. May block.
@@ -72,22 +64,13 @@ class Reviews:
             steps: the global steps that are done.
             is_watching: whether the next review should come as soon as it may.
         """
-        reports = self._read()
-        if self.is_held:
-            self._gather.post(list(own))
-            self._has_posted = True
-            slowest = max((report.step_time + report.waited for report in reports), default=0.0)
-            stride = math.ceil(_LEAST_SECONDS / slowest) if slowest and not is_watching else 0
-            self.due = steps + max(stride, _LEAST_STEPS)
-        return reports
-
-    def _read(self) -> list[TimesReport]:
-        if not self._has_posted:
-            return []
-        self._has_posted = False
-        reports = [TimesReport(*values) for values in self._gather.wait()]
-        steps = {report.steps for report in reports}
-        if len(reports) < self._size or len(steps) > 1 or min(steps) < 0:
+        reports = self._exchange.read() if self._exchange.is_posted else []
+        if any(report.steps < 0 or report.steps != reports[0].steps for report in reports):
             self.leave()  # no step is left at which all could change together
+        if not self._exchange.is_open:
             return []
+        self._exchange.post(own)
+        slowest = max((report.step_time + report.waited for report in reports), default=0.0)
+        stride = math.ceil(_LEAST_SECONDS / slowest) if slowest and not is_watching else 0
+        self._due = steps + max(stride, _LEAST_STEPS)
         return reports

@@ -15,10 +15,10 @@ import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
-import msgspec
 import torch
 
 from thinwire.loop.base._control import Control
+from thinwire.loop.base._reports import ReportExchange
 from thinwire.loop.batches._report import Report, Reporter
 from thinwire.loop.batches._sizes import Timing
 from thinwire.loop.core._division import Cause, Obstacle
@@ -66,11 +66,10 @@ class Meetings:
         self._on_end = on_end
         self._loop = hook.loops[0] if hook.loops else None
         self.optimizer = self._loop and self._loop.optimizer
-        self._gather = Control(hook.comm).gather("shares")
+        self._exchange = ReportExchange(Control(hook.comm), "shares", Report)
         self._device = next(hook.model.parameters()).device
         self._steps = 0  # on DDP's buckets
         self._has_stepped = False
-        self._is_posted = False
         self._is_active = True
         self._undo = hook.undo.enter_context(contextlib.ExitStack())
         self._undo.callback(setattr, self, "_is_active", False)
@@ -99,7 +98,7 @@ class Meetings:
         """Come to no further meeting. The other ranks learn of that at their next."""
         if self._is_active:
             self._undo.close()
-            self._gather.leave()
+            self._exchange.leave()
 
     @contextlib.contextmanager
     def waiting(self) -> Iterator[None]:
@@ -128,7 +127,9 @@ class Meetings:
 
     @property
     def _is_timed(self) -> bool:
-        return self._is_active and not self._is_posted and self._time_from <= self.count + 1
+        return (
+            self._is_active and not self._exchange.is_posted and self._time_from <= self.count + 1
+        )
 
     def _before_step(self) -> None:
         loop = self._loop
@@ -142,14 +143,14 @@ class Meetings:
             return
         self._finish_computing()
         self._post_if_due()
-        if self._is_posted and self.count + 1 >= self.read_at:
+        if self._exchange.is_posted and self.count + 1 >= self.read_at:
             self._meet(is_over=False)
 
     def _after_step(self) -> None:
         is_usual = self._reporter.end_step(self._division.sizes)
         if self._is_active:
             self._reporter.memory.end_step(self._device)
-        if self._is_active and not self._is_posted and self._time_from <= self.count:
+        if self._is_active and not self._exchange.is_posted and self._time_from <= self.count:
             self._wait_for_device()
             if not is_usual:
                 self.timer.pause()
@@ -162,12 +163,12 @@ class Meetings:
             self.optimizer = optimizer
             self._steps += 1
             self._after_step()
-            if self._is_active and self._is_posted and self.count >= self.read_at:
+            if self._is_active and self._exchange.is_posted and self.count >= self.read_at:
                 self._meet(is_over=False)
 
     def _before_finish(self) -> None:
         self._reporter.end_training()
-        if self._is_active and self._is_posted:
+        if self._is_active and self._exchange.is_posted:
             self._meet(is_over=True)  # empty steps that follow need the weights of the others
         self.leave()
 
@@ -184,11 +185,10 @@ class Meetings:
     # The reports.
 
     def _post_if_due(self) -> None:
-        if self._is_active and not self._is_posted and self.count >= self.post_at:
-            self._is_posted = True
+        if self._is_active and not self._exchange.is_posted and self.count >= self.post_at:
             with self._aside():
                 report = self._reporter.report(self._hook.model, self._timing(), self._rates())
-                self._gather.post(msgspec.to_builtins(report))
+                self._exchange.post(report)
             self.timer.pause()
 
     def _timing(self) -> Timing | None:
@@ -204,12 +204,11 @@ class Meetings:
 
     def _meet(self, is_over: bool) -> None:
         with self._aside(), self._comm.phase("wait"):
-            reports = [msgspec.convert(value, Report) for value in self._gather.wait()]
-        self._is_posted = False
-        if len(reports) < self._comm.size:
-            self._on_end(Obstacle("a rank has left the training", Cause.DOUBT))
-        else:
+            reports = self._exchange.read()
+        if reports:
             self._on_meeting(reports, is_over)
+        else:
+            self._on_end(Obstacle("a rank has left the training", Cause.DOUBT))
 
     def _aside(self) -> contextlib.AbstractContextManager[None]:
         return contextlib.nullcontext() if self._loop is None else self._loop.aside()

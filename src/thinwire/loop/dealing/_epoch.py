@@ -106,9 +106,7 @@ class Epochs:
         vars(self.loader)["_iterator"] = None  # its persistent workers would idle beside ours
         if not (training.has_dealt or self._comm.rank):
             name = type(self._loop.method).__name__
-            explain(
-                f"{name} assigns the loader's batches by speed; each still comes once an epoch"
-            )
+            explain(f"{name} assigns the loader's batches by speed; each still comes once an epoch")
         self.has_dealt = training.has_dealt = training.busy = True
         size, taken = self._comm.size, self.dealer.num_taken
         first_batches = self.dealer.order[self._comm.rank : self._given * size : size]
