@@ -106,7 +106,7 @@ class Chooser:
         self._division = loops[0].division
         self._timed_factor = 1.0  # that of the first steps, which fixed shares have too
         self._gather = self._first.control.gather("auto")
-        self._reviews = Reviews(self._first.control.gather("reviews of auto"), self._comm.size)
+        self._reviews = Reviews(self._first.control)
         self._is_reviewing = asked.pace == "speed"
         self._are_apart = isinstance(asked, Continuous)
         self._has_surveyed = False
