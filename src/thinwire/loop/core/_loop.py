@@ -160,6 +160,7 @@ class Loop:
         inside_ddp: whether a hook has muted a DistributedDataParallel around the model.
         before_zero_grad: called first in `optimizer.zero_grad()`.
         before_step: called first in `optimizer.step()` and in an early exchange.
+        updates: the steps of this process in which its GradScaler has kept the gradient.
         after_step: called after each step.
         after_switch: called when the loop has got another method.
         before_finish: called before the method is run to its end.
@@ -199,6 +200,7 @@ class Loop:
 
         self.before_zero_grad: list[Callable[[], None]] = []
         self.before_step: list[Callable[[], None]] = []
+        self.updates = 0
         self.after_step: list[Callable[[], None]] = []
         self.after_switch: list[Callable[[], None]] = []
         self.before_finish: list[Callable[[], None]] = []
@@ -573,6 +575,7 @@ class Loop:
         self.flat.settle()
         self.global_step.end_step()
         self.length.after_step()
+        self.updates += not self.decisions.own_overflow
         if self.journal is not None:
             self.journal.stepped(self.steps, self.global_step.stride or 0)
         for call in self.after_step:
