@@ -9,7 +9,7 @@ why a run's work stays equal, stop in `keep_batches_equal` or in `keep_steps_equ
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -57,7 +57,7 @@ class Division:
         speeds: each rank's steps a second, as timed for the choice of a method; empty without one.
         has_gone_by_speed: whether the ranks have begun to take different numbers of steps.
         batch_obstacle: why the batches' sizes don't follow the speeds; None while they may.
-        step_obstacle: why the numbers of steps can't, as far as this rank knows; None if they can.
+        check_steps: finds an obstacle in the steps that nothing has watched one by one.
     """
 
     def __init__(self) -> None:
@@ -70,7 +70,14 @@ class Division:
             code="write the loop with tw.rounds()",
             flags="they need Transformers' Trainer, or a DDP loop over a plain DataLoader",
         )
-        self.step_obstacle: Obstacle | None = Obstacle("the loop counts its steps", remedy=remedy)
+        self._step_obstacle: Obstacle | None = Obstacle("the loop counts its steps", remedy=remedy)
+        self.check_steps: Callable[[], Obstacle | None] = lambda: None
+
+    @property
+    def step_obstacle(self) -> Obstacle | None:
+        """Why the numbers of steps can't follow the speeds, as far as this rank knows after a step;
+        None if they can."""
+        return self._step_obstacle or self.check_steps()
 
     @property
     def mode(self) -> Mode:
@@ -87,4 +94,4 @@ class Division:
 
     def keep_steps_equal(self, obstacle: Obstacle | None) -> None:
         """Say why the loop can't take steps by speed. With None, `auto` may choose them."""
-        self.step_obstacle = obstacle
+        self._step_obstacle = obstacle

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain
 from typing import Any, NamedTuple
@@ -46,6 +46,20 @@ class PassReport(NamedTuple):
     reason: str  # of its obstacle; "" without one
     cause: int
     data: dict[str, str]
+
+
+class OwnBatches:
+    """The batches of a pass that this rank gets under DDP, and hasn't taken yet."""
+
+    def __init__(self, iterator: Iterator[Any]):
+        self._iterator = iterator
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._iterator
+
+    def close(self) -> None:
+        """Drop the iterator, which ends its workers."""
+        self._iterator = iter(())
 
 
 class Epochs:
@@ -80,23 +94,79 @@ class Epochs:
         self._has_unread = False
         training.has_epochs = True
 
-    def batches(self, own: Generator[Any, None, None], given: int, entered: int) -> Iterator[Any]:
-        """Yield this rank's further batches of a pass, or leave them to `own`.
+    def wait_for_method(
+        self, own: OwnBatches, given: int, entered: int
+    ) -> Generator[Iterable[Any], None, bool]:
+        """Yield runs of own batches until `auto` or `continuous` goes by speed, and tell them
+        whether they may. Returns whether the rest of the pass can be dealt.
 
         Args:
-            own: those that it would get under DDP.
+            own: the further batches of the pass.
             given: the batches that the pass has given.
             entered: how many collectives the script had entered before the pass.
         """
-        training, obstacle = self._training, None
+        training = self._training
         self._given, self._collectives = given, entered
         self._place, self._telling = loop_place(), ""
         if not self._late_obstacle():  # which spares reading the source
             self._telling = training.check.why_it_tells(self.loader)
         if seen := self._late_obstacle():  # the meeting may come after the line that says why
             training.division.keep_steps_equal(seen)
-        if not (yield from self._wait_for_method(own)):
-            return
+        check = partial(self._obstacle_since, training.attempts, given)
+        while not training.deals:
+            obstacle = check()
+            if self._given - given == WATCHED * self._passes and not self._has_watched_rates:
+                self._has_watched_rates = True
+                obstacle = obstacle or self._watched_obstacle()
+            if obstacle:
+                training.refuse(obstacle)
+                return False
+            training.division.keep_steps_equal(None)
+            if self._has_watched_rates and self._given < self.length - 1:
+                yield from self._unwatched(own, check)
+                continue
+            if (batch := next(iter(own), own)) is own:
+                return False
+            self._given += 1
+            with contextlib.nullcontext() if self._has_watched_rates else self._schedule.watching():
+                yield (batch,)
+        return self._is_watched or self.length - self._given > WATCHED * self._passes
+
+    def _obstacle_since(self, attempts: int, given: int) -> Obstacle | None:
+        """What the steps have shown since there were so many attempts and batches."""
+        is_regular = self._training.attempts == attempts + (self._given - given) // self._passes
+        is_regular |= self._given == self.length  # an epoch's last step may have fewer batches
+        return self._late_obstacle() or (None if is_regular else _IRREGULAR)
+
+    def _unwatched(
+        self, own: OwnBatches, check: Callable[[], Obstacle | None]
+    ) -> Iterator[Iterable[Any]]:
+        """Yield a run that the script reads straight from torch. It ends when the method changes,
+        or else before the last batch, after which the counts would show no irregular step."""
+        division, after_switch = self._training.division, self._loop.after_switch
+        # The loader's iterator, once for each batch of the run. A None on top ends the run.
+        stack: list[Any] = [None] + [iter(own)] * (self.length - 1 - self._given)
+        end_run = partial(stack.append, None)
+
+        def count_given() -> None:
+            self._given = self.length - 1 - (len(stack) - stack.count(None))
+
+        def check_steps() -> Obstacle | None:
+            count_given()
+            return check()
+
+        division.check_steps = check_steps
+        after_switch.append(end_run)
+        try:
+            yield map(next, iter(stack.pop, None))
+        finally:
+            after_switch.remove(end_run)
+            division.check_steps = lambda: None
+            count_given()
+
+    def batches(self, own: OwnBatches) -> Iterator[Any]:
+        """Yield this rank's further batches of a pass, or leave them to `own`."""
+        training, obstacle = self._training, None
         if not self._is_watched:
             obstacle = yield from self._watch(own)
         position = yield from self._first_position(obstacle)
@@ -125,30 +195,7 @@ class Epochs:
             training.busy = False
             self.dealer.end_epoch()
 
-    def _wait_for_method(self, own: Iterator[Any]) -> Generator[Any, None, bool]:
-        """Yield own batches until `auto` or `continuous` goes by speed, and tell them whether they
-        may. Returns whether the rest of the pass can be dealt."""
-        training, first, count = self._training, self._training.attempts, 0
-        while not training.deals:
-            is_regular = training.attempts == first + count // self._passes
-            is_regular |= self._given == self.length  # an epoch's last step may have fewer batches
-            obstacle = self._late_obstacle() or (None if is_regular else _IRREGULAR)
-            if count == WATCHED * self._passes and not self._has_watched_rates:
-                self._has_watched_rates = True
-                obstacle = obstacle or self._watched_obstacle()
-            if obstacle:
-                training.refuse(obstacle)
-                return False
-            training.division.keep_steps_equal(None)
-            if (batch := next(own, own)) is own:
-                return False
-            count += 1
-            self._given += 1
-            with contextlib.nullcontext() if self._has_watched_rates else self._schedule.watching():
-                yield batch
-        return self._is_watched or self.length - self._given > WATCHED * self._passes
-
-    def _watch(self, own: Iterator[Any]) -> Generator[Any, None, Obstacle | None]:
+    def _watch(self, own: OwnBatches) -> Generator[Any, None, Obstacle | None]:
         """Yield the batches of a few more steps. Returns what keeps them from being dealt."""
         self._arrive(None, self._read_data() | {"batches of the first step": str(self._given)})
         training, first = self._training, self._training.attempts
@@ -177,7 +224,7 @@ class Epochs:
         return data
 
     def _late_obstacle(self) -> Obstacle | None:
-        if self._training.peers.collectives > self._collectives:
+        if self._training.collectives > self._collectives:
             return _COLLECTIVE
         if self._schedule.is_by_own_count and not self._telling:
             return Obstacle(f"the loop at {self._place} {_OWN_RATES}", Cause.RATES)

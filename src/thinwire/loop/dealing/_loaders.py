@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Callable, Generator, Iterator
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
+from typing import Any, cast
 
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
@@ -13,7 +14,7 @@ from thinwire._base.patching import patch, this_thread
 from thinwire.loop.core._division import Mode, Obstacle
 from thinwire.loop.core._running import running
 from thinwire.loop.data._loaders import is_plain
-from thinwire.loop.dealing._epoch import Epochs, order_of
+from thinwire.loop.dealing._epoch import Epochs, OwnBatches, order_of
 from thinwire.loop.dealing._old_checkpoints import load_without_stand_in
 from thinwire.loop.dealing._source import why_loop_stops
 from thinwire.loop.dealing._training import WATCHED, Training
@@ -36,13 +37,12 @@ class DealtLoaders:
         self._epochs: Epochs | None = None
         self.undo = contextlib.ExitStack()
         self.undo.callback(observer.loader.listen(Listener.ON_DEMAND, self._iter))
-        self.undo.callback(observer.length(DataLoader).listen(Listener.ON_DEMAND, self._len))
         self.undo.callback(patch("torch.load", load_without_stand_in))
         self._thread = this_thread()
-        self._samplers: set[type] = set()
+        self._watched_kinds: set[type] = set()
 
     def follow(self, hook: AbstractHook) -> None:
-        """Deal for this hook. Call it after each forward pass, which may have begun a new stage."""
+        """Deal for this hook. Call it after the forward pass that begins each of its stages."""
         known = self._trainings.get(hook)
         is_new = known is None or known.loops is not hook.loops
         if is_new and isinstance(hook, LoopHook) and hook.sharing is not None and not hook.closed:
@@ -70,10 +70,9 @@ class DealtLoaders:
                 return last.num_samples
         return plain(asked)
 
-    def _watch_lengths(self, batches: BatchSampler) -> None:
-        """No sooner, since unequal batches must see who asks for a sampler's length."""
-        for kind in {type(batches), type(batches.sampler)} - self._samplers:
-            self._samplers.add(kind)
+    def _watch_lengths(self, *kinds: type) -> None:
+        for kind in set(kinds) - self._watched_kinds:
+            self._watched_kinds.add(kind)
             self.undo.callback(observer.length(kind).listen(Listener.ON_DEMAND, self._len))
 
     def _iter(self, plain: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
@@ -85,15 +84,20 @@ class DealtLoaders:
         if last and training and not (training.refused or training.loops[0].closed):
             own = _by_dealer(last)
         else:
-            own = (batch for batch in plain(loader))
-        return _Pass(self._batches(loader, own), len(loader))
+            own = plain(loader)
+        one_pass = cast(_Pass, _Pass.from_iterable(self._runs(loader, OwnBatches(own))))
+        one_pass.length = len(loader)
+        return one_pass
 
-    def _batches(self, loader: Any, own: Generator[Any, None, None]) -> Iterator[Any]:
-        """A pass is as under DDP until the script takes a step. It may only evaluate."""
+    def _runs(self, loader: Any, own: OwnBatches) -> Iterator[Iterable[Any]]:
+        """A pass as runs of batches. It is as under DDP until the script takes a step, since it may
+        only evaluate."""
         before = self._training
-        counts = (before.attempts, before.peers.collectives) if before else (0, 0)
-        for given, batch in enumerate(own, 1):
-            yield batch
+        counts = (before.attempts, before.collectives) if before else (0, 0)
+        given = 0
+        while (batch := next(iter(own), own)) is not own:
+            given += 1
+            yield (batch,)
             training = self._training
             attempts, collectives = counts if training is before else (0, 0)
             if training is None or training.attempts == attempts:
@@ -104,11 +108,16 @@ class DealtLoaders:
             elif not (training.refused or training.busy):
                 if self._epochs is None or self._epochs.loader is not loader:
                     self._epochs = Epochs(training, loader, given)
-                yield from self._epochs.batches(own, given, collectives)
-                if self._epochs and self._epochs.has_dealt:
-                    self._watch_lengths(loader.batch_sampler)
-            break
-        yield from own
+                epochs = self._epochs
+                if (yield from epochs.wait_for_method(own, given, collectives)):
+                    self._watch_lengths(DataLoader)
+                    yield epochs.batches(own)
+                if epochs.has_dealt:
+                    # No sooner, since unequal batches must see who asks for a sampler's length.
+                    batches = loader.batch_sampler
+                    self._watch_lengths(type(batches), type(batches.sampler))
+            yield own
+            return
 
     def _why_not(self, training: Training, loader: Any, passes: int) -> str:
         """An obstacle that all ranks see."""
@@ -132,24 +141,17 @@ class DealtLoaders:
         return ""
 
 
-class _Pass:
-    """An iterator with a length, as torch's is."""
+class _Pass(chain[Any]):
+    """An iterator with a length, as torch's is. It chains runs of batches, so that no code of this
+    folder is called inside a run that comes from torch."""
 
-    def __init__(self, batches: Iterator[Any], length: int):
-        self._batches = batches
-        self._length = length
-
-    def __iter__(self) -> _Pass:
-        return self
-
-    def __next__(self) -> Any:
-        return next(self._batches)
+    length: int
 
     def __len__(self) -> int:
-        return self._length
+        return self.length
 
 
-def _by_dealer(last: Epochs) -> Generator[Any, None, None]:
+def _by_dealer(last: Epochs) -> Iterator[Any]:
     """A rank's own batches, by workers that can go on with dealt ones."""
     dealer = last.dealer
     dealer.end_epoch()

@@ -46,7 +46,7 @@ class Peers:
         before_meeting: called before this rank waits at a meeting.
 
     Attributes:
-        collectives: how many collectives of all ranks this rank's script has entered.
+        collectives: how many collectives of all ranks this rank's script has entered since `watch`.
     """
 
     def __init__(
@@ -65,9 +65,12 @@ class Peers:
         self._away_at = 0
         self._notices = {rank: _Notice() for rank in range(comm.size) if rank != comm.rank}
         self._values: list[deque[Any]] = [deque() for _ in range(comm.size)]
+
+    def watch(self) -> None:
+        """Follow the script's waits from now on. All ranks call at the same step."""
         undo = observer.collective.listen(Listener.ON_DEMAND, self._on_collective)
         before_waiting.append(self._before_waiting)
-        loops[0].stops += [undo, lambda: before_waiting.remove(self._before_waiting)]
+        self._loops[0].stops += [undo, lambda: before_waiting.remove(self._before_waiting)]
 
     def _before_waiting(self, can_be_woken: bool) -> None:
         self.step_away()

@@ -40,7 +40,8 @@ def tell_of_equal_steps(method: Method, reason: str) -> None:
 
 class Training:
     """A training whose method goes by speed, or may come to. Where nothing is dealt, it keeps the
-    ranks near each other, or a fast rank would save before a slow one has trained.
+    ranks near each other, or a fast rank would save before a slow one has trained. It follows no
+    step and no collective before the method goes by speed.
 
     Attributes:
         on_demand: gives the steps.
@@ -52,7 +53,6 @@ class Training:
         busy: whether one is being dealt.
         left_early: whether some rank has left a pass that was dealt.
         has_epochs: whether the loop runs through a loader whose batches could be dealt.
-        updates: the first loop's steps on this rank that no GradScaler has skipped.
     """
 
     def __init__(self, hook: LoopHook):
@@ -60,8 +60,12 @@ class Training:
         first = loops[0]
         self.refused = self.has_dealt = self.busy = self.left_early = False
         self.has_epochs = self.has_own_rates = False
-        self.updates = 0
         assert hook.sharing is not None
+        assert hook.waits is not None
+        self._waits = hook.waits
+        self._entered_before = hook.waits.entered
+        self._first_update = first.updates
+        self._is_following = False
         self.peers = Peers(loops, before_meeting=hook.sharing.before_meeting)
         self.check = LoopCheck(first, hook.asked)
         self.on_demand = OnDemand(loops)
@@ -71,9 +75,17 @@ class Training:
         self.division.keep_steps_equal(_NO_LOADER)
         for loop in loops:
             loop.decisions.count_skipped_steps(loop.method)
-        first.after_step.append(self._after_step)
+        first.after_switch.append(self._follow_if_by_speed)
         first.before_finish.append(self._finish)
+        self._follow_if_by_speed()
         self.set_in_step(True)
+
+    def _follow_if_by_speed(self) -> None:
+        if self.deals and not self._is_following:
+            self._is_following = True
+            self._updates_before = self.updates
+            self.loops[0].after_step.append(self._after_step)
+            self.peers.watch()
 
     @property
     def deals(self) -> bool:
@@ -81,6 +93,16 @@ class Training:
         checkpoint of an earlier `auto`, goes on with equal steps."""
         method = self.loops[0].method
         return method.follows_speed and not method.paced
+
+    @property
+    def updates(self) -> int:
+        """The first loop's steps on this rank that no GradScaler has skipped."""
+        return self.loops[0].updates - self._first_update
+
+    @property
+    def collectives(self) -> int:
+        """How many collectives of all ranks the script has entered in this training."""
+        return self._waits.entered - self._entered_before
 
     @property
     def skipped(self) -> int:
@@ -126,10 +148,6 @@ class Training:
 
     def _after_step(self) -> None:
         loop = self.loops[0]
-        self.updates += not loop.decisions.own_overflow
-        if not self.deals:
-            self._updates_before = self.updates
-            return
         self._tell_of_leaving()
         if self.updates == 1 + WATCHED:
             length = loop.length.scheduled(by_epochs=self.has_epochs)

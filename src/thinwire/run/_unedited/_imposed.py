@@ -165,7 +165,8 @@ class _Hooking:
         # By wrapper without an optimizer: the hook that sends its gradients, if one can.
         self._exact: MutableMapping[nn.Module, AbstractHook | None] = weakref.WeakKeyDictionary()
         self._loaders = loaders
-        self._hooks: weakref.WeakSet[AbstractHook] = weakref.WeakSet()
+        # By hook: the loops of the stage that the loaders follow; None before the first.
+        self._stages: MutableMapping[AbstractHook, object] = weakref.WeakKeyDictionary()
         self._loss: _StepLoss | None = None
         self._is_watching_steps = False
         observer.before_wrapper.listen(Listener.HOOKING, self._before_forward)
@@ -201,7 +202,7 @@ class _Hooking:
         except Unsuited as problem:
             self._leave_to_ddp(ddp, problem)
             return
-        self._hooks.add(ddp_hook(ddp))
+        self._stages[ddp_hook(ddp)] = None
         self._loss = self._loss or _StepLoss()
 
     def _wait_for_optimizer(self, ddp: DistributedDataParallel) -> None:
@@ -235,7 +236,8 @@ class _Hooking:
 
     def _follow_loaders(self, forward: Forward, _: Any) -> None:
         hook = hook_of(forward.module.module)
-        if self._loaders and hook and hook in self._hooks:
+        if self._loaders and hook and self._stages.get(hook, hook.loops) is not hook.loops:
+            self._stages[hook] = hook.loops
             self._loaders.follow(hook)
 
 
