@@ -49,7 +49,7 @@ HOSTS = (
 LOOP = (
     *("launch", "observer", "base", "data", "record", "core", "shared", "hooks", "auto"),
     *("gradients", "public", "_position", "sharding", "pacing", "totals", "checkpoint", "ddp"),
-    *("batches", "dealing", "interface", "__init__"),
+    *("batches", "dealing", "_left_out", "interface", "__init__"),
 )
 """The files and folders of `loop`, lowest first."""
 

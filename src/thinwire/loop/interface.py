@@ -3,6 +3,7 @@
 This is no part of thinwire's public API. `tests/test_layers.py` keeps the other packages to it.
 """
 
+from thinwire.loop._left_out import LeftOut
 from thinwire.loop.base._control import Control
 from thinwire.loop.base._generators import Generators
 from thinwire.loop.base._optimizer import OptimizerPatch, optimized
@@ -36,7 +37,6 @@ from thinwire.loop.data._schedule import Schedule, schedule_watchers, tell_sched
 from thinwire.loop.ddp import HookSettings, open_hook
 from thinwire.loop.dealing._by_rounds import ByRounds
 from thinwire.loop.dealing._dealer import Dealer, order_digest
-from thinwire.loop.dealing._left_out import LeftOut
 from thinwire.loop.dealing._loaders import DealtLoaders
 from thinwire.loop.dealing._on_demand import OnDemand
 from thinwire.loop.dealing._peers import Peers

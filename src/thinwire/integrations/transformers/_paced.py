@@ -100,6 +100,7 @@ class PacedTrainer:
         if not hook.method.paced:
             self._steps = OnDemand(hook.loops)
             self._peers = Peers(hook.loops, meets=False)
+            self._peers.watch()
         else:
             early = any(self._loop.control.share(loader.num_workers, "loader's workers"))
             self._steps = ByRounds(self._pacer, early)
