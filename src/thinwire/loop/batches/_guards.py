@@ -7,6 +7,7 @@ import dis
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import islice
 from types import FrameType
 from typing import Any, NoReturn
 
@@ -17,6 +18,7 @@ from torch.utils.data import BatchSampler, DistributedSampler
 
 from thinwire._backend.estimates import repeating_for_lost
 from thinwire._base.torch_internals import may_be_compiled
+from thinwire.loop.base._frames import variables_of
 from thinwire.loop.batches._feed import tensors_in
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._model_hooks import add_forward_pre_hook
@@ -31,6 +33,12 @@ _KNOWS_SIZES = (
 
 _PASSING_ON = ("torch.", "accelerate.", "thinwire.", "lightning", "pytorch_lightning", "tqdm")
 """Packages that act only because their caller asks for it."""
+
+_LONGEST_STACK = 256
+"""Single numbers in one vector. Detectors log up to a hundred losses."""
+
+_CALLERS = 3
+"""Functions around a collective whose variables are searched for those numbers."""
 
 _own_collectives: list[None] = []
 
@@ -58,6 +66,59 @@ def assumes_equal_sizes(name: str, args: Sequence[Any], kwargs: Mapping[str, Any
     elif (tensor := _sent_tensor(args, kwargs)) is not None and tensor.numel() == 1:
         return False
     return not _module_of(_caller(("thinwire.",))).startswith(_KNOWS_SIZES)
+
+
+class StackedNumbers:
+    """Tells a sum of stacked single numbers, as for a log, from one of a batch's statistics.
+
+    Both are short vectors without a gradient. But the script also holds the former's entries one by
+    one, so they are looked for among its variables.
+    """
+
+    def __init__(self) -> None:
+        self._known: set[tuple[str, int]] = set()  # the line and the length
+
+    def are_summed(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+        """Whether a collective sums such a vector. The first one of a line waits for a GPU."""
+        vector = _sent_tensor(args, kwargs)
+        if name not in ("all_reduce", "reduce") or vector is None:
+            return False
+        if not vector.is_floating_point() or vector.numel() > _LONGEST_STACK or vector.is_sparse:
+            return False
+        key = place_in_script(), vector.numel()
+        if key not in self._known and _is_held_singly(vector.detach().flatten().cpu()):
+            self._known.add(key)
+        return key in self._known
+
+
+def _is_held_singly(vector: torch.Tensor) -> bool:
+    telling = vector[vector.isfinite() & (vector != vector.round())]  # counts agree by chance
+    held = torch.tensor(list(_numbers_of_callers()), dtype=torch.float64).to(vector.dtype)
+    num_found = int(torch.isin(telling.double(), held.double()).sum())
+    # Half is enough, since some may be computed in the line that stacks them.
+    return num_found > 0 and 2 * num_found >= len(telling)
+
+
+def _numbers_of_callers() -> Iterator[float]:
+    """The single numbers in their variables, also inside short lists and dicts."""
+    frame = _caller(_PASSING_ON)
+    for _ in range(_CALLERS):
+        if frame is None:
+            return
+        for _, variable in variables_of(frame):
+            # By `type`, since `isinstance` would wake a lazy module or a proxy.
+            values = dict.values(variable) if issubclass(type(variable), dict) else [variable]
+            values = variable if issubclass(type(variable), list | tuple) else values
+            for value in islice(values, _LONGEST_STACK):
+                if issubclass(type(value), float):
+                    yield value
+                elif type(value) is torch.Tensor and value.numel() == 1 and _is_readable(value):
+                    yield value.item()
+        frame = frame.f_back
+
+
+def _is_readable(number: torch.Tensor) -> bool:
+    return number.is_floating_point() and not number.is_meta
 
 
 def _is_single(value: Any) -> bool:

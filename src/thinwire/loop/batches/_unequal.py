@@ -35,6 +35,7 @@ from thinwire.loop.batches._balancer import Balancer, Policy
 from thinwire.loop.batches._feed import Feed, tensors_in
 from thinwire.loop.batches._guards import (
     SamplerLength,
+    StackedNumbers,
     assumes_equal_sizes,
     place_in_script,
     unequal_shapes,
@@ -95,6 +96,7 @@ class UnequalBatches:
         self._has_successor = False  # whether a model was wrapped after the balancer's had begun
         self._has_new_optimizer = False  # since the last training pass
         self._suspect: Obstacle | None = None
+        self._stacks = StackedNumbers()
         self._has_evaluated = False
         self._is_own_loss = False
         # Between a forward and a backward pass: what collectives overwrite, and its earlier value.
@@ -426,7 +428,8 @@ class UnequalBatches:
             return make_call(call)
         self._keep_value(args[0] if args else kwargs.get("tensor"))
         reporter = balancer.reporter
-        if balancer.is_active and not reporter.doubt and assumes_equal_sizes(name, args, kwargs):
+        is_watched = balancer.is_active and not reporter.doubt
+        if is_watched and assumes_equal_sizes(*call) and not self._stacks.are_summed(*call):
             reason = f"the {name} at {place_in_script()} combines more than single numbers"
             if reporter.is_inside_step:
                 reporter.doubt = Obstacle(f"{reason} inside a step", Cause.DOUBT)

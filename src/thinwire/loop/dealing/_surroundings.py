@@ -19,6 +19,8 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from thinwire.loop.base._frames import variables_of
+
 _MOST_OBJECTS = 20_000
 """The nearest ones are looked at, which takes some hundredths of a second."""
 
@@ -65,7 +67,7 @@ class Surroundings:
     @functools.cached_property
     def objects(self) -> list[Held]:
         """Nearer ones come first. One that has several names comes once for each."""
-        variables = chain.from_iterable(map(_variables, self._frames))
+        variables = chain.from_iterable(map(variables_of, self._frames))
         queue = deque(Held(name, name, value) for name, value in variables if name[:2] != "__")
         found: list[Held] = []
         opened: set[int] = set()
@@ -120,17 +122,6 @@ def _homes(value: Any) -> Iterator[dict[str, Any]]:
         for base in (value if issubclass(kind, type) else kind).__mro__:
             if (module := sys.modules.get(base.__module__)) is not None:
                 yield from _homes(module)
-
-
-def _variables(frame: FrameType) -> list[tuple[str, Any]]:
-    names = frame.f_locals
-    found = [*names.items(), *frame.f_globals.items()]
-    # Before Python 3.13 the frame keeps this copy, and with it a batch and its outputs. A fourth
-    # reference would be the script's, from `locals()`.
-    is_copy = type(names) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED
-    if is_copy and sys.getrefcount(names) <= 3:
-        names.clear()
-    return found
 
 
 def _is_plain_holder(value: Any) -> bool:
