@@ -268,7 +268,8 @@ class Balancer:
             if report.applied_at != first.applied_at:
                 return "a loader had read too far ahead, so some samples came twice or never"
             # A rank that has skipped a batch may be in the next pass already.
-            if report.offset == first.offset and report.order != first.order:
+            order = report.order
+            if order and first.order and order[0] == first.order[0] and order != first.order:
                 return "the ranks' samplers don't divide one order of the samples"
         rates = [report.rates for report in reports if report.rates is not None]
         are_equal = all(other == rates[0] for other in rates)

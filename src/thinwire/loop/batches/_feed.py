@@ -9,6 +9,7 @@ import contextlib
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from fractions import Fraction
+from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -20,7 +21,7 @@ from thinwire._base.torch_internals import (
     loader_parts,
     tree_leaves,
 )
-from thinwire.loop.batches._orders import plain_indices, samplers_in
+from thinwire.loop.batches._orders import samplers_in
 from thinwire.loop.batches._passes import GlobalBatch, Pass
 from thinwire.loop.batches._sizes import in_proportion
 from thinwire.loop.batches._takeover import taken_over
@@ -170,10 +171,10 @@ class Feed:
 
     def _draw(self, plain: Callable[[Any], Any], iterator: Any) -> Any:
         one_pass = self._pass_of(iterator)
-        own = plain(iterator)
         if one_pass.order is None:
-            return own
+            return plain(iterator)
         index = len(one_pass.drawn)
+        own = one_pass.order.draw(index, partial(plain, iterator))
         one_pass.batch = one_pass.batch or len(own)
         is_full = len(own) == one_pass.batch
         sizes = (len(own),) * self._size
@@ -183,7 +184,7 @@ class Feed:
         lost = self.lost() if is_trained and not one_pass.evaluates else ()
         if shares is not None or lost:
             own, global_batch = self._cut(one_pass, global_batch, own, shares, lost)
-        one_pass.drawn.append(global_batch)
+        one_pass.add(global_batch)
         if global_batch.is_divided and one_pass.guessed and not lost:
             self._on_fixed(global_batch)
         return own
@@ -233,14 +234,9 @@ class Feed:
         shares: Shares | None,
         lost: Sequence[int],
     ) -> tuple[Any, GlobalBatch]:
-        table = one_pass.global_batches()
-        index = len(one_pass.drawn)
-        if not table:
+        if not (under_ddp := one_pass.ranks_batches(own)):
             return own, even
-        if index >= len(table) or table[index][self._rank] != plain_indices(own):
-            one_pass.give_up("a copy of the loader's sampler gives other batches than the sampler")
-            return own, even
-        batches: Sequence[list[Any]] = table[index]
+        batches: Sequence[list[Any]] = under_ddp
         # DDP weighs batches of different sizes alike, which no other cut would repeat.
         if shares is not None and len(set(map(len, batches))) == 1:
             samples = iter([sample for batch in batches for sample in batch])
@@ -248,7 +244,7 @@ class Feed:
             batches = [list(islice(samples, size)) for size in sizes]
         if lost:
             batches = taken_over(batches, lost)
-        if list(batches) == list(table[index]):
+        if list(batches) == list(under_ddp):
             return own, even
         return batches[self._rank], even._replace(sizes=tuple(map(len, batches)), is_divided=True)
 

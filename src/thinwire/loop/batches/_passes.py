@@ -14,14 +14,16 @@ and names the same one on every rank.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from thinwire._base.torch_internals import loader_parts
-from thinwire.loop.batches._orders import Order, OrderError
+from thinwire.loop.batches._orders import GlobalIndices, Order, OrderError, plain_indices
 from thinwire.loop.batches._sizes import Sizes
 from thinwire.loop.core._division import Obstacle
 from thinwire.loop.observer._calls import may_train
+
+_KEPT = 1024
+"""Global batches before the last trained one that may still be looked at."""
 
 
 class GlobalBatch(NamedTuple):
@@ -82,6 +84,7 @@ class Pass:
         self.is_exhausted = False
         self.evaluates = False
         self.guessed = False
+        self._rank = rank
         if not may_train():
             self.give_up("the pass began without gradients")
         if not self.obstacle:
@@ -95,13 +98,36 @@ class Pass:
         """The position at which the next pass begins."""
         return self.offset + (self.delivered if self.is_exhausted else self.current + 1)
 
-    def global_batches(self) -> Sequence[tuple[list[Any], ...]]:
-        """See `Order.global_batches`. There are none if that shows an obstacle."""
+    def add(self, global_batch: GlobalBatch) -> None:
+        """A further global batch has been drawn."""
+        self.drawn.append(global_batch)
+        # An endless pass lasts for millions of steps, so its old entries only keep their places.
+        if 0 < (old := len(self.drawn) - 2 * _KEPT) < self.trained - _KEPT:
+            self.drawn[old] = self.drawn[0]
+
+    def ranks_batches(self, own: Any) -> GlobalIndices:
+        """Every rank's indices beside these, which this rank has just drawn. There are none if that
+        shows an obstacle."""
         try:
-            return () if self.order is None else self.order.global_batches
+            batches = () if self.order is None else self.order.global_batch(len(self.drawn))
         except OrderError as error:
             self.give_up(str(error))
             return ()
+        if batches and batches[self._rank] == plain_indices(own):
+            return batches
+        self.give_up("a copy of the loader's sampler gives other batches than the sampler")
+        return ()
+
+    def digest(self) -> tuple[int, int] | None:
+        """See `Order.digest`, but the place is a position. None if there is an obstacle."""
+        if self.order is None:
+            return None
+        try:
+            index, digest = self.order.digest(max(self.current, 0))
+        except OrderError as error:
+            self.give_up(str(error))
+            return None
+        return self.offset + index, digest
 
     def give_up(self, reason: str) -> None:
         """Leave the further batches as they are under DDP."""

@@ -43,8 +43,8 @@ class Report(msgspec.Struct, kw_only=True):
         batches_a_step: the batches that its steps usually have.
         unequal_steps: how many steps it has taken with unequal batches.
         is_new: whether its loader is another one than the ranks have compared.
-        offset: the position at which its present pass has begun.
-        order: the digest of that pass's global batches; None if that wasn't asked for.
+        order: a position in its present pass, and the digest of the global batches that it has
+            worked out there; None if that wasn't asked for.
         applied_at: the position from which it has cut by the last shares.
         data: the fingerprint of a new loader's data.
         rates: its learning rates; None if they may differ anyway.
@@ -65,8 +65,7 @@ class Report(msgspec.Struct, kw_only=True):
     batches_a_step: int
     unequal_steps: int
     is_new: bool
-    offset: int
-    order: int | None
+    order: tuple[int, int] | None
     applied_at: int
     data: dict[str, str]
     rates: list[float] | None
@@ -169,16 +168,14 @@ class Reporter:
         current = feed.current
         is_new = current is None or current.batches is not self.compared
         order, data = None, {}
-        if self.compares and current is not None and current.global_batches() and current.order:
-            order = current.order.digest
+        if self.compares and current is not None and (order := current.digest()):
             data = data_fingerprint(current.dataset) if is_new else {}
         losses = [
             (batch.position, list(batch.sizes), sum(abs(float(loss)) for loss in losses))
             for batch, losses in self._losses
         ]
         self._losses.clear()
-        offset = 0 if current is None else current.offset
-        position = 0 if current is None else offset + current.trained
+        position = 0 if current is None else current.offset + current.trained
         return Report(
             timing=timing,
             obstacle=self.obstacle or feed.obstacle,
@@ -190,7 +187,6 @@ class Reporter:
             batches_a_step=self._batches_a_step,
             unequal_steps=self._unequal_steps,
             is_new=is_new,
-            offset=offset,
             order=order,
             applied_at=self.applied_at,
             data=data,
