@@ -303,7 +303,7 @@ class Balancer:
         is_new = any(report.is_new for report in reports)
         if is_new:
             assert self._feed.current is not None
-            self.reporter.compared = self._feed.current.batches
+            self.reporter.compared = self._feed.current.loader
             self._rule = ShareRule(first.batch, len(reports), self._least_saving)
         assert self._rule is not None
         if self._fixed:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from fractions import Fraction
 from functools import partial
 from itertools import islice
@@ -19,8 +19,8 @@ from torch.nn.parallel import DistributedDataParallel
 from thinwire._base.torch_internals import (
     BatchNorm,
     loader_parts,
-    tree_leaves,
 )
+from thinwire.loop.batches._guards import tensors_in
 from thinwire.loop.batches._orders import samplers_in
 from thinwire.loop.batches._passes import GlobalBatch, Pass
 from thinwire.loop.batches._sizes import in_proportion
@@ -50,13 +50,13 @@ class Shares(NamedTuple):
 
     Attributes:
         position: the first global batch that gets them.
-        batches: refers to the loader's batch sampler.
+        loader: refers to `Pass.loader`.
         parts: each rank's proportion.
         least: the smallest size that a batch is given.
     """
 
     position: int
-    batches: Callable[[], Any]
+    loader: Callable[[], Any]
     parts: tuple[float, ...]
     least: int
 
@@ -115,6 +115,7 @@ class Feed:
         self._ahead_in_pass = 0
         self._most_untrained = 0
         self._latest: Pass | None = None  # over the training's loader
+        self._trained: Pass | None = None  # the last that had a backward pass
         self._skipped_before = 0
         self._trained_sizes: set[int] = set()
         self._layout: _Layout | None = None
@@ -158,9 +159,9 @@ class Feed:
             The position from which they really hold, since a batch that has been drawn stays.
         """
         assert self.current is not None
-        shares = Shares(position, _reference(self.current.batches), tuple(parts), least)
+        shares = Shares(position, _reference(self.current.loader), tuple(parts), least)
         self._schedule = [*self._schedule[-4:], shares]
-        same = [x for x in self._passes.values() if x.batches is self.current.batches]
+        same = [x for x in self._passes.values() if x.loader is self.current.loader]
         return max([position, *(x.offset + len(x.drawn) for x in same if not x.evaluates)])
 
     def stop_guessing(self) -> None:
@@ -175,12 +176,15 @@ class Feed:
             return plain(iterator)
         index = len(one_pass.drawn)
         own = one_pass.order.draw(index, partial(plain, iterator))
-        one_pass.batch = one_pass.batch or len(own)
+        if not one_pass.batch:
+            one_pass.batch = len(own)
+            if self._trained is not None and one_pass.repeats(self._trained):
+                one_pass.loader = self._trained.loader
         is_full = len(own) == one_pass.batch
         sizes = (len(own),) * self._size
         global_batch = GlobalBatch(one_pass.offset + index, sizes, False, is_full)
         shares = self._shares_at(one_pass, global_batch.position)
-        is_trained = self.current is not None and self.current.batches is one_pass.batches
+        is_trained = self.current is not None and self.current.loader is one_pass.loader
         lost = self.lost() if is_trained and not one_pass.evaluates else ()
         if shares is not None or lost:
             own, global_batch = self._cut(one_pass, global_batch, own, shares, lost)
@@ -219,11 +223,11 @@ class Feed:
 
     def _shares_at(self, one_pass: Pass, position: int) -> Shares | None:
         shares = next((x for x in reversed(self._schedule) if x.position <= position), None)
-        if shares is not None and shares.batches() is one_pass.batches:
+        if shares is not None and shares.loader() is one_pass.loader:
             return shares if len(set(shares.parts)) > 1 else None
         if one_pass.guessed and self._fixed is not None:
             least = 2 if any(map(has_batch_norm, self.models)) else 1  # it refuses a single sample
-            return Shares(position, _reference(one_pass.batches), self._fixed, least)
+            return Shares(position, _reference(one_pass.loader), self._fixed, least)
         return None
 
     def _cut(
@@ -294,7 +298,7 @@ class Feed:
 
     def _may_train(self, one_pass: Pass) -> bool:
         """Whether it is a pass over the training's loader. A new one ends the one before."""
-        if self.current is None or one_pass.batches is not self.current.batches:
+        if self.current is None or one_pass.loader is not self.current.loader:
             return False
         if self._latest is not None and self._latest is not one_pass:
             self.check_held()
@@ -391,6 +395,7 @@ class Feed:
         if self.current is not None:
             is_first = self.current.trained <= self.current.current
             self.current.trained = self.current.current + 1
+            self._trained = self.current
         if (global_batch := self.global_batch) is not None:
             self._trained_sizes.add(global_batch.sizes[self._rank])
             self._skipped_before = 0
@@ -406,12 +411,6 @@ class Feed:
             current.current = current.trained - 1
         self._ahead_in_pass = max(self._ahead_in_pass, len(current.drawn) - current.trained)
         self.ahead = max(self.ahead, self._ahead_in_pass)
-
-
-def tensors_in(inputs: Sequence[Any]) -> list[torch.Tensor]:
-    """The tensors among a forward pass's arguments, also those in a tokenizer's output."""
-    leaves = tree_leaves([dict(x) if isinstance(x, Mapping) else x for x in inputs])
-    return [leaf for leaf in leaves if isinstance(leaf, torch.Tensor)]
 
 
 def has_batch_norm(model: torch.nn.Module) -> bool:

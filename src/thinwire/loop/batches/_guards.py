@@ -17,9 +17,8 @@ from torch import nn
 from torch.utils.data import BatchSampler, DistributedSampler
 
 from thinwire._backend.estimates import repeating_for_lost
-from thinwire._base.torch_internals import may_be_compiled
+from thinwire._base.torch_internals import may_be_compiled, tree_leaves
 from thinwire.loop.base._frames import variables_of
-from thinwire.loop.batches._feed import tensors_in
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._model_hooks import add_forward_pre_hook
 from thinwire.loop.observer._observer import observer
@@ -224,6 +223,12 @@ def _tests_truth(frame: FrameType) -> bool:
     """Whether Python asks for a length only to decide `if sampler` or `sampler and …`."""
     instruction = dis.opname[frame.f_code.co_code[frame.f_lasti]]
     return "JUMP" in instruction or instruction in ("TO_BOOL", "UNARY_NOT")
+
+
+def tensors_in(inputs: Sequence[Any]) -> list[torch.Tensor]:
+    """The tensors among a forward pass's arguments, also those in a tokenizer's output."""
+    leaves = tree_leaves([dict(x) if isinstance(x, Mapping) else x for x in inputs])
+    return [leaf for leaf in leaves if isinstance(leaf, torch.Tensor)]
 
 
 def watch_reshaping(

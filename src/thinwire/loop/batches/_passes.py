@@ -17,7 +17,14 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from thinwire._base.torch_internals import loader_parts
-from thinwire.loop.batches._orders import GlobalIndices, Order, OrderError, plain_indices
+from thinwire.loop.batches._guards import place_in_script
+from thinwire.loop.batches._orders import (
+    GlobalIndices,
+    Order,
+    OrderError,
+    plain_indices,
+    samplers_in,
+)
 from thinwire.loop.batches._sizes import Sizes
 from thinwire.loop.core._division import Obstacle
 from thinwire.loop.observer._calls import may_train
@@ -56,7 +63,9 @@ class Pass:
 
     Attributes:
         indices: the iterator over this rank's indices. Persistent workers get one for each pass.
-        batches: the loader's batch sampler, by which the loader is known.
+        batches: the loader's batch sampler.
+        loader: that by which the loader is known. If the script makes an equal loader for each
+            epoch, it is the batch sampler of the first one.
         dataset: the loader's data set.
         offset: the position of the first global batch.
         order: all ranks' batches; None if there is an obstacle.
@@ -73,6 +82,7 @@ class Pass:
 
     def __init__(self, iterator: Any, offset: int, rank: int, size: int):
         self.indices, self.batches, self.dataset, reason = loader_parts(iterator)
+        self.loader = self.batches
         self.offset = offset
         self.order: Order | None = None
         self.obstacle = Obstacle(reason) if reason else None
@@ -85,6 +95,8 @@ class Pass:
         self.evaluates = False
         self.guessed = False
         self._rank = rank
+        self._place = place_in_script()
+        self._kinds = [type(sampler) for sampler in samplers_in(self.batches, self.dataset)]
         if not may_train():
             self.give_up("the pass began without gradients")
         if not self.obstacle:
@@ -97,6 +109,12 @@ class Pass:
     def end(self) -> int:
         """The position at which the next pass begins."""
         return self.offset + (self.delivered if self.is_exhausted else self.current + 1)
+
+    def repeats(self, other: Pass) -> bool:
+        """Whether its loader is made like the other's, and is read by the same line of the script.
+        The line tells the next epoch from an evaluation on the training's data."""
+        is_alike = (self.batch, self._kinds) == (other.batch, other._kinds)
+        return is_alike and self.dataset is other.dataset and self._place == other._place
 
     def add(self, global_batch: GlobalBatch) -> None:
         """A further global batch has been drawn."""

@@ -88,7 +88,7 @@ class Reporter:
         doubt: see `Report`.
         is_inside_step: whether a forward pass has begun a step that hasn't ended.
         compares: whether the reports hold the order and the data, which take time to find.
-        compared: the batch sampler whose data the ranks have compared.
+        compared: the `Pass.loader` whose data the ranks have compared.
         applied_at: see `Report`.
         memory: measures the room.
         computation: that of this training; None before its first backward pass.
@@ -166,7 +166,7 @@ class Reporter:
         """This rank's report, between two steps. It waits for an accelerator."""
         feed = self._feed
         current = feed.current
-        is_new = current is None or current.batches is not self.compared
+        is_new = current is None or current.loader is not self.compared
         order, data = None, {}
         if self.compares and current is not None and (order := current.digest()):
             data = data_fingerprint(current.dataset) if is_new else {}

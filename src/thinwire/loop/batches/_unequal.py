@@ -32,12 +32,13 @@ from thinwire._base.parts import Parts
 from thinwire._base.torch_internals import inside_join, tree_leaves, tree_map_only
 from thinwire.loop.base._optimizer import optimized
 from thinwire.loop.batches._balancer import Balancer, Policy
-from thinwire.loop.batches._feed import Feed, tensors_in
+from thinwire.loop.batches._feed import Feed
 from thinwire.loop.batches._guards import (
     SamplerLength,
     StackedNumbers,
     assumes_equal_sizes,
     place_in_script,
+    tensors_in,
     unequal_shapes,
     watch_reshaping,
 )
