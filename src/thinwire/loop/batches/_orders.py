@@ -16,7 +16,6 @@ import zlib
 from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import islice
-from types import GeneratorType
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -293,7 +292,7 @@ def _own_copy(value: Any) -> Any:
     """Copy what a sampler may draw from, or shuffle in place: generators, and indices."""
     if isinstance(value, _GENERATORS):
         return copy.deepcopy(value)
-    if isinstance(value, GeneratorType):  # can't be copied, and the sampler needs what it yields
+    if isinstance(value, Iterator):  # may not allow a copy, and the sampler needs what it yields
         return iter(())
     if isinstance(value, np.ndarray) and value.ndim == 1 and not isinstance(value, np.memmap):
         return value.copy()
