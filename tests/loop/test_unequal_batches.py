@@ -127,7 +127,8 @@ def train_case(case, attempt, state, start, stop):
                         break
                     if row % case.passes == 0:
                         expected = ddp_step(case, model.module, rows[row : row + case.passes])
-                        kind = run.batches._balancer and run.batches._balancer.loss.kind
+                        balancer = run.batches._balancer
+                        kind = balancer and balancer.models[0].loss.kind
                     is_last = (row + 1) % case.passes == 0 or row + 1 == len(loader)
                     with contextlib.nullcontext() if is_last else model.no_sync():
                         case.loss_of(model(x), y).backward()
@@ -344,7 +345,7 @@ def test_a_second_training_doesnt_inherit_measured_shares(parts, second, first_s
         if "closed" in second:
             hooks.close()
         sizes = train_model(early or wrap_second())
-        weight = run.batches._balancer.gradient_weight()
+        weight = run.batches._balancer.models[0].gradient_weight(run.batches.global_batch)
     assert sizes[0] == first_sizes
     assert sizes[-1] == last_sizes
     assert weight == last_sizes[dist.get_rank()] / 16

@@ -143,7 +143,7 @@ def test_sgd_returns_to_equal_batches_if_the_kind_of_loss_stays_unclear(
                 stepper.step()
                 stepper.zero_grad()
                 sizes.append(len(x))
-        assert run.batches._balancer.loss.kind is None
+        assert run.batches._balancer.models[0].loss.kind is None
     assert gathered(sizes[40]) == [24, 8]
     assert gathered(sizes[-1]) == last
     lines = [line for line in run.told.splitlines() if "means or sums" in line]

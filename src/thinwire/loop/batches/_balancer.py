@@ -19,9 +19,8 @@ import torch
 
 from thinwire._base import log
 from thinwire.loop.batches._feed import Feed
-from thinwire.loop.batches._loss_kind import LossKind
 from thinwire.loop.batches._meetings import Meetings
-from thinwire.loop.batches._passes import GlobalBatch
+from thinwire.loop.batches._models import TrainedModel
 from thinwire.loop.batches._report import BATCH_NORM_LEAST, Report, Reporter
 from thinwire.loop.batches._room import largest_batches
 from thinwire.loop.batches._sizes import (
@@ -33,11 +32,9 @@ from thinwire.loop.batches._sizes import (
     Timing,
     in_proportion,
 )
-from thinwire.loop.batches._takeover import GrownLoss
 from thinwire.loop.batches._trial import EQUAL_FLAG, Trial, sizes_words
 from thinwire.loop.batches._work import TRAINED
 from thinwire.loop.core._division import Cause, Division, Obstacle
-from thinwire.loop.core._steps import takes_local_steps
 from thinwire.loop.hooks._base import AbstractHook
 from thinwire.tasks.fingerprint import data_difference
 
@@ -82,10 +79,10 @@ class Policy(Enum):
 
 
 class Balancer:
-    """Sets the shares for one model's training, and says what each rank's work weighs.
+    """Sets the shares for one training, of one model or of several that take turns, as in a GAN.
 
-    Its owner calls `attach` for each stage of the training, and tells the reporter of the script's
-    passes. The meetings call it back.
+    Its owner calls `attach` at each forward pass, and tells the reporter of the script's passes.
+    The meetings call it back.
 
     Args:
         feed: cuts the global batches.
@@ -95,17 +92,13 @@ class Balancer:
         on_end: called when no further meeting is held.
 
     Attributes:
-        hook: trains the model.
+        models: those of the training, in the order of their first passes.
         meetings: those of the present stage.
         reporter: writes this rank's reports.
-        loss: the kind of the script's loss.
-        grown_loss: shows how a takeover has changed the loss.
         division: that of the present stage, which gets each decision.
-        stage: the endpoint of the present stage, by which that is known.
         is_active: whether the ranks still meet.
     """
 
-    hook: AbstractHook
     meetings: Meetings
 
     def __init__(
@@ -118,10 +111,8 @@ class Balancer:
     ):
         self.reporter = Reporter(feed, trial)
         self.reporter.compares = policy is Policy.FIXED
-        self.loss = LossKind()
-        self.grown_loss = GrownLoss()
+        self.models: list[TrainedModel] = []
         self.division = Division()
-        self.stage: object = None
         self.is_active = True
         self._feed = feed
         self._trial = trial
@@ -138,17 +129,45 @@ class Balancer:
         self._rates_were_equal = False
         self._is_over = False
 
-    def attach(self, hook: AbstractHook) -> None:
-        """Follow this hook's present loops, unless it does already. All ranks call."""
-        if hook.comm is self.stage or not self.is_active:
-            return
-        self.hook = hook
+    @property
+    def hook(self) -> AbstractHook:
+        """That of the first model, whose steps are counted and timed."""
+        return self.models[0].hook
+
+    def model_of(self, hook: AbstractHook) -> TrainedModel | None:
+        """The one that this hook trains, if it is known."""
+        return next((model for model in self.models if model.hook.model is hook.model), None)
+
+    def attach(self, hook: AbstractHook) -> TrainedModel | None:
+        """Follow this hook's present loops, unless it does already. All ranks call.
+
+        Returns:
+            Its model. None for a further one that comes after the trial has begun without it.
+        """
+        model = self.model_of(hook)
+        if model is None:
+            if self._has_tried:
+                return None
+            self.models.append(model := TrainedModel(hook))
+        if self.is_active and hook.comm is not model.stage:
+            model.hook = hook
+            model.stage = hook.comm
+            if model is self.models[0]:
+                self._begin_stage(hook)
+            else:
+                self.meetings.include(hook)
+        if model is not self.models[0]:
+            hook.division.follow(self.division)
+        return model
+
+    def _begin_stage(self, hook: AbstractHook) -> None:
         self._trial.work.on_stage()
-        self.stage = hook.comm
         hook.division.sizes = self._sizes
         hook.division.batch_obstacle = self.division.batch_obstacle
         self.division = hook.division
         self.meetings = Meetings(hook, self.reporter, self._meet, self.leave)
+        for further in self.models[1:]:
+            self.meetings.include(further.hook)
         # Fixed shares hold already, so the ranks compare their data at once.
         self.meetings.plan(1 if self._fixed else _FIRST_REPORT, timed=_FIRST_REPORT - 2)
         if parts := self._fixed or self._sizes:
@@ -176,27 +195,6 @@ class Balancer:
         self.leave(obstacle)
         return True
 
-    def gradient_weight(self) -> float:
-        """The factor on the loss of the present batch. With equal weights the mean of the ranks'
-        gradients is DDP's if the loss is a sum, and is unbiased if it is a mean."""
-        global_batch = self._feed.global_batch
-        if global_batch is not None and global_batch.is_taken_over:
-            return self._survivors_weight(global_batch)
-        if global_batch is None or not global_batch.is_divided or self.loss.kind != "mean":
-            return 1.0
-        if self.hook.closed or takes_local_steps(self.hook.method):
-            return 1.0  # Adam and clipping would cancel it, so the updates get the weight
-        return global_batch.factor(self.hook.comm.rank)
-
-    def _survivors_weight(self, global_batch: GlobalBatch) -> float:
-        """The methods take the survivors' mean, although their batches hold all ranks' samples."""
-        survivors = sum(size > 0 for size in global_batch.sizes) / len(global_batch.sizes)
-        if self.loss.kind == "sum" or (self.loss.kind is None and self.grown_loss.is_sum):
-            return survivors * self.grown_loss.divided_by
-        if self.hook.closed or takes_local_steps(self.hook.method):
-            return 1.0
-        return survivors * global_batch.factor(self.hook.comm.rank)
-
     @property
     def _sizes(self) -> Sizes:
         return self.division.sizes
@@ -217,10 +215,15 @@ class Balancer:
         (log.note if self._is_over else self.hook.say)(text)
 
     def _learn_loss(self, reports: Sequence[Report]) -> None:
-        by_rank = [{position: loss for position, _, loss in report.losses} for report in reports]
-        for position, sizes, _ in reports[0].losses:
-            if all(position in losses for losses in by_rank):
-                self.loss.add(sizes, [losses[position] for losses in by_rank])
+        by_rank = [{(x.position, x.model): x.size for x in report.losses} for report in reports]
+        for position, index, sizes, _ in reports[0].losses:
+            if all((position, index) in losses for losses in by_rank):
+                model = self.models[index]
+                model.loss.add(sizes, [losses[position, index] for losses in by_rank])
+                model.has_losses = True
+
+    def _kind_of_loss(self, model: TrainedModel) -> str | None:
+        return (model if model.has_losses else self.models[0]).loss.kind
 
     def _compare_times(self, reports: Sequence[Report], timings: Sequence[Timing]) -> None:
         """The first meeting. Ranks that are alike are spared the comparison of their data."""
@@ -337,7 +340,9 @@ class Balancer:
         self._plan_next(reports, timings, has_changed=self._sizes != before)
 
     def _lacks_weights(self) -> bool:
-        return _is_linear(self.meetings.optimizer) and bool(self._sizes) and self.loss.kind is None
+        unclear = [model for model in self.models if self._kind_of_loss(model) is None]
+        optimizers = [x for model in unclear for x in self.meetings.optimizers_of(model.hook)]
+        return bool(self._sizes) and any(map(_is_linear, optimizers))
 
     def _use_fixed(self, reports: Sequence[Report], is_new: bool) -> None:
         assert self._fixed is not None
@@ -460,9 +465,10 @@ class Balancer:
         ahead = max((x.reach - x.position) // x.batches_a_step for x in reports)
         timed = max(_TIMED, min(ahead, 8 * _TIMED))
         now = self.meetings.read_at
+        is_unclear = None in map(self._kind_of_loss, self.models)
         if has_changed:  # the first step with a new shape is slow
             self.meetings.plan(max(self._changes_at, now) + timed, timed)
-        elif self._trial.is_on or not timings or (self._sizes and self.loss.kind is None):
+        elif self._trial.is_on or not timings or (self._sizes and is_unclear):
             self.meetings.plan(now + timed + 1, timed)
         else:
             steps = max(timed + 1, math.ceil(_INTERVAL / max(x.usual for x in timings)))
@@ -470,9 +476,10 @@ class Balancer:
 
     def _weigh_updates(self) -> None:
         """A summed loss makes a larger batch's update larger under SGD, and under nothing else."""
-        for loop in self.hook.loops:
-            is_weighted = self.loss.kind == "mean" or not _is_linear(loop.optimizer)
-            loop.body.weigh_updates(self._sizes if is_weighted else (), loop.worker.steps + 1)
+        for model in self.models:
+            for loop in model.hook.loops:
+                is_weighted = self._kind_of_loss(model) == "mean" or not _is_linear(loop.optimizer)
+                loop.body.weigh_updates(self._sizes if is_weighted else (), loop.worker.steps + 1)
 
     def _keep_equal(self, obstacle: Obstacle) -> None:
         self.division.keep_batches_equal(obstacle)

@@ -16,9 +16,11 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
+from torch.optim import Optimizer
 
 from thinwire.loop.base._control import Control
 from thinwire.loop.base._reports import ReportExchange
+from thinwire.loop.batches._models import trains
 from thinwire.loop.batches._report import Report, Reporter
 from thinwire.loop.batches._sizes import Timing
 from thinwire.loop.core._division import Cause, Obstacle
@@ -27,6 +29,7 @@ from thinwire.loop.hooks._base import AbstractHook
 from thinwire.loop.hooks._buckets import DDPHook
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
+from thinwire.wire.base import Comm
 
 
 class Meetings:
@@ -43,7 +46,6 @@ class Meetings:
         post_at: the step after which the reports are posted, counted from the stage's start.
         read_at: the step in which they are read.
         steps_before: the steps before this stage, or before a resume.
-        optimizer: that of the steps; None on DDP's buckets before the first.
         timer: has the times of the steps before the report.
     """
 
@@ -57,7 +59,7 @@ class Meetings:
         self.post_at = self.read_at = self._time_from = 0
         self.steps_before = 0
         comms = [loop.comm for loop in hook.loops] or [hook.comm]
-        self.timer = StepTimer(comms, by_work=hook.comm.simulated)
+        self.timer = StepTimer(comms, by_work=hook.comm.simulated, others=self._further_comms)
         self._hook = hook
         self._comm = hook.comm
         self._division = hook.division
@@ -65,7 +67,8 @@ class Meetings:
         self._on_meeting = on_meeting
         self._on_end = on_end
         self._loop = hook.loops[0] if hook.loops else None
-        self.optimizer = self._loop and self._loop.optimizer
+        self._optimizer = self._loop and self._loop.optimizer  # on buckets, known from its step
+        self._further: dict[AbstractHook, Optimizer | None] = {}  # likewise
         self._exchange = ReportExchange(Control(hook.comm), "shares", Report)
         self._device = next(hook.model.parameters()).device
         self._steps = 0  # on DDP's buckets
@@ -81,6 +84,24 @@ class Meetings:
         elif isinstance(hook, DDPHook):
             hook.before_wait = self._finish_computing
             hook.undo.callback(observer.after_update.listen(Listener.UNEQUAL, self._on_any_step))
+
+    def include(self, hook: AbstractHook) -> None:
+        """A further model trains within these steps, and its waits are no work either."""
+        self._further[hook] = None
+        for loop in hook.loops:
+            loop.before_step.append(self._finish_computing)
+        if isinstance(hook, DDPHook):
+            hook.before_wait = self._finish_computing
+
+    def optimizers_of(self, hook: AbstractHook) -> list[Optimizer | None]:
+        """Those of one of the models, as far as they are known."""
+        if hook is self._hook:
+            return [self._optimizer]
+        return [loop.optimizer for loop in hook.loops] or [self._further.get(hook)]
+
+    def _further_comms(self) -> list[Comm]:
+        hooks = self._further
+        return [comm for x in hooks for comm in [loop.comm for loop in x.loops] or [x.comm]]
 
     def plan(self, post_at: int, timed: int, delay: int = 1) -> None:
         """Set the next meeting.
@@ -157,14 +178,21 @@ class Meetings:
             self.timer.end()
         self._post_if_due()
 
-    def _on_any_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+    def _on_any_step(self, optimizer: Optimizer, *_: Any) -> None:
         """On DDP's buckets all ranks are in lockstep, and nothing is under way after a step."""
+        for hook, known in self._further.items():
+            if optimizer is known or (known is None and self._trains_only(optimizer, hook)):
+                self._further[hook] = optimizer
+                return
         if self._reporter.is_inside_step:
-            self.optimizer = optimizer
+            self._optimizer = optimizer
             self._steps += 1
             self._after_step()
             if self._is_active and self._exchange.is_posted and self.count >= self.read_at:
                 self._meet(is_over=False)
+
+    def _trains_only(self, optimizer: Optimizer, further: AbstractHook) -> bool:
+        return trains(optimizer, further) and not trains(optimizer, self._hook)
 
     def _before_finish(self) -> None:
         self._reporter.end_training()
@@ -187,7 +215,8 @@ class Meetings:
     def _post_if_due(self) -> None:
         if self._is_active and not self._exchange.is_posted and self.count >= self.post_at:
             with self._aside():
-                report = self._reporter.report(self._hook.model, self._timing(), self._rates())
+                models = [hook.model for hook in (self._hook, *self._further)]
+                report = self._reporter.report(models, self._timing(), self._rates())
                 self._exchange.post(report)
             self.timer.pause()
 
@@ -198,9 +227,9 @@ class Meetings:
 
     def _rates(self) -> list[float] | None:
         # A script may leave out its scheduler's step where its GradScaler has skipped.
-        if self.optimizer is None or (self._loop and self._loop.decisions.skipped):
+        if self._optimizer is None or (self._loop and self._loop.decisions.skipped):
             return None
-        return [float(group.get("lr") or 0.0) for group in self.optimizer.param_groups]
+        return [float(group.get("lr") or 0.0) for group in self._optimizer.param_groups]
 
     def _meet(self, is_over: bool) -> None:
         with self._aside(), self._comm.phase("wait"):

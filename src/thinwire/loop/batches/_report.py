@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import statistics
 from collections import deque
-from typing import Any
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 import msgspec
 import torch
@@ -29,6 +30,22 @@ _KEPT_STEPS = 8
 step's batches too, and an epoch's last may have fewer."""
 
 
+class BatchLoss(NamedTuple):
+    """One rank's loss in an unequal global batch.
+
+    Attributes:
+        position: that of the global batch.
+        model: the index of the model whose loss it is.
+        sizes: each rank's samples.
+        size: the loss's absolute value, summed over the model's backward passes.
+    """
+
+    position: int
+    model: int
+    sizes: Sizes
+    size: float
+
+
 class Report(msgspec.Struct, kw_only=True):
     """What a rank tells the others.
 
@@ -50,7 +67,7 @@ class Report(msgspec.Struct, kw_only=True):
         rates: its learning rates; None if they may differ anyway.
         room: its GPU's memory.
         shapes_vary: see `Feed`.
-        losses: the position, the sizes and its loss in some of the last unequal global batches.
+        losses: its losses in some of the last unequal global batches.
         work: why its script must not start again; "" if it may.
         is_borne: whether an equal training of its script has borne unequal batches.
     """
@@ -71,7 +88,7 @@ class Report(msgspec.Struct, kw_only=True):
     rates: list[float] | None
     room: Room | None
     shapes_vary: bool
-    losses: list[tuple[int, list[int], float]]
+    losses: list[BatchLoss]
     work: str
     is_borne: bool
 
@@ -110,30 +127,33 @@ class Reporter:
         self._unequal_steps = 0
         self._is_interrupted = False
         self._was_interrupted = False
-        self._losses: deque[tuple[GlobalBatch, list[torch.Tensor]]] = deque(maxlen=_KEPT_LOSSES)
+        # For each global batch, the losses by the index of their model.
+        self._losses: deque[tuple[GlobalBatch, dict[int, list[torch.Tensor]]]]
+        self._losses = deque(maxlen=_KEPT_LOSSES)
 
-    def on_forward(self, is_new_batch: bool, is_elsewhere: bool) -> None:
+    def on_forward(self, is_new_batch: bool, is_elsewhere: bool, is_further: bool) -> None:
         """A training forward pass begins.
 
         Args:
             is_new_batch: whether it is the first of its batch.
             is_elsewhere: whether an evaluation or the start of an epoch has come before it.
+            is_further: whether it is that of another model than the one whose steps count.
         """
-        self.is_inside_step = True
+        self.is_inside_step |= not is_further
         self._is_interrupted |= is_elsewhere
         if is_elsewhere:
             self.memory.pass_over()
         if is_new_batch:
             self._step_batches.append(self._feed.global_batch)
 
-    def on_loss(self, loss: torch.Tensor) -> None:
-        """A backward pass has had this loss, without the rank's weight."""
+    def on_loss(self, model: int, loss: torch.Tensor) -> None:
+        """A model's backward pass has had this loss, without the rank's weight."""
         global_batch = self._feed.global_batch
         if global_batch is None or not global_batch.is_divided:
             return
         if not self._losses or self._losses[-1][0] is not global_batch:
-            self._losses.append((global_batch, []))
-        self._losses[-1][1].append(loss)
+            self._losses.append((global_batch, {}))
+        self._losses[-1][1].setdefault(model, []).append(loss)
 
     def end_step(self, sizes: Sizes) -> bool:
         """An optimizer step has ended. Returns whether its time is that of the agreed sizes."""
@@ -162,7 +182,9 @@ class Reporter:
         """The script's loop has ended, and so has left the batches that it still holds."""
         self._feed.check_held()
 
-    def report(self, model: nn.Module, timing: Timing | None, rates: list[float] | None) -> Report:
+    def report(
+        self, models: Sequence[nn.Module], timing: Timing | None, rates: list[float] | None
+    ) -> Report:
         """This rank's report, between two steps. It waits for an accelerator."""
         feed = self._feed
         current = feed.current
@@ -171,8 +193,9 @@ class Reporter:
         if self.compares and current is not None and (order := current.digest()):
             data = data_fingerprint(current.dataset) if is_new else {}
         losses = [
-            (batch.position, list(batch.sizes), sum(abs(float(loss)) for loss in losses))
-            for batch, losses in self._losses
+            BatchLoss(batch.position, model, batch.sizes, sum(abs(float(loss)) for loss in losses))
+            for batch, by_model in self._losses
+            for model, losses in by_model.items()
         ]
         self._losses.clear()
         position = 0 if current is None else current.offset + current.trained
@@ -181,7 +204,7 @@ class Reporter:
             obstacle=self.obstacle or feed.obstacle,
             doubt=self.doubt,
             batch=0 if current is None else current.batch,
-            least=BATCH_NORM_LEAST if has_batch_norm(model) else 1,
+            least=BATCH_NORM_LEAST if any(map(has_batch_norm, models)) else 1,
             reach=position + feed.ahead,
             position=position,
             batches_a_step=self._batches_a_step,
@@ -191,7 +214,7 @@ class Reporter:
             applied_at=self.applied_at,
             data=data,
             rates=rates,
-            room=self.memory.room(next(model.parameters()).device),
+            room=self.memory.room(next(models[0].parameters()).device),
             shapes_vary=feed.shapes_vary,
             losses=losses,
             work=self._trial.work.reason,

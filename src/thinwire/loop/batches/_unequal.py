@@ -6,6 +6,7 @@ has DDP's samples. This file connects the parts with the script's calls:
     _feed.py, _passes.py, _orders.py  cut each global batch, and follow it to its backward pass
     _report.py, _meetings.py          tell the other ranks what this one has seen
     _balancer.py                      decides, by _sizes.py, _room.py and _loss_kind.py
+    _models.py                        weighs each model's losses
     ../core/_division.py              holds what is decided, and why batches stay equal
     _guards.py, _trial.py             notice what assumes equal batches, and act on it
     _work.py                          says when it is too late for a trial
@@ -30,7 +31,6 @@ from thinwire._base.fibers import inside_backward
 from thinwire._base.observing import tell
 from thinwire._base.parts import Parts
 from thinwire._base.torch_internals import inside_join, tree_leaves, tree_map_only
-from thinwire.loop.base._optimizer import optimized
 from thinwire.loop.batches._balancer import Balancer, Policy
 from thinwire.loop.batches._feed import Feed
 from thinwire.loop.batches._guards import (
@@ -42,6 +42,7 @@ from thinwire.loop.batches._guards import (
     unequal_shapes,
     watch_reshaping,
 )
+from thinwire.loop.batches._models import OUTPUT, TrainedModel, model_behind, trains
 from thinwire.loop.batches._orders import refuse_collective, samplers_in
 from thinwire.loop.batches._passes import GlobalBatch
 from thinwire.loop.batches._trial import EQUAL_FLAG, Computation, Trial
@@ -60,10 +61,7 @@ from thinwire.loop.public import rank, size
 from thinwire.wire._lost import lost_hosts_are_allowed
 from thinwire.wire._survivors import lost_ranks
 
-_OUTPUT = "an output of the model that thinwire trains"
-"""Marks a node of autograd's graph."""
-
-_SEVERAL_MODELS = "the script trains several models"
+_SEVERAL_MODELS = "the script has begun to train another model"
 _OWN_DATA = Obstacle(f"{OWN_DATA} says that the hosts have different data")
 _OWN_HOOK = Obstacle("the script's own communication hook hides the ranks' speeds", Cause.DOUBT)
 _JOIN = Obstacle("the script trains inside DDP's join()", Cause.DOUBT)
@@ -99,11 +97,12 @@ class UnequalBatches:
         self._suspect: Obstacle | None = None
         self._stacks = StackedNumbers()
         self._has_evaluated = False
-        self._is_own_loss = False
+        self._num_forwards = 0
+        self._trained: TrainedModel | None = None  # by the last backward pass, where that matters
         # Between a forward and a backward pass: what collectives overwrite, and its earlier value.
         self._overwritten: deque[tuple[torch.Tensor, torch.Tensor]] | None = None
         self._reshaping = contextlib.ExitStack()
-        self._checked_shapes = False
+        self._checked_shapes: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
         self._length_read: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
         self._watched_batches: Any = None
         self._has_warned = False
@@ -132,7 +131,7 @@ class UnequalBatches:
         init(ddp, *args, **kwargs)
         self._feed.models.add(ddp)
         balancer = self._balancer
-        if balancer is not None and balancer.hook.model is not ddp.module:
+        if balancer is not None and all(x.hook.model is not ddp.module for x in balancer.models):
             self._has_successor = True
             self.trial.work.on_stage()
             balancer.end_shares("the script wraps another model")
@@ -140,8 +139,7 @@ class UnequalBatches:
     def _on_parameters(self, plain: Callable[..., None], optimizer: Any, group: Any) -> None:
         plain(optimizer, group)
         if self._balancer is not None and len(optimizer.param_groups) == 1:
-            own = set(map(id, self._balancer.hook.model.parameters()))
-            self._has_new_optimizer |= not own.isdisjoint(map(id, optimized(optimizer)))
+            self._has_new_optimizer |= any(trains(optimizer, x.hook) for x in self._balancer.models)
 
     def _before_pass(self) -> None:
         """A new stage may have another loss, which no trial has shown to bear unequal batches."""
@@ -165,42 +163,49 @@ class UnequalBatches:
             self._has_evaluated = True
             self._feed.on_evaluation()
             return
-        self.trial.work.on_forward()
         self._has_new_optimizer = False
-        balancer = self._balancer_for(ddp)
+        model = self._model_of(ddp)
+        balancer = self._balancer
         self._overwritten = deque(maxlen=_KEPT_NUMBERS)
         is_elsewhere = self._has_evaluated or self._feed.is_elsewhere
         is_new_batch = self._feed.on_forward([*forward.args, forward.kwargs])
-        if balancer is not None and balancer.is_active:
-            reporter = balancer.reporter
-            if self._suspect and not is_elsewhere:
-                reporter.doubt = reporter.doubt or self._suspect
-            reporter.on_forward(is_new_batch, is_elsewhere)
         batch = self._feed.global_batch
-        if balancer is not None and (journal := balancer.hook.journal) is not None:
-            journal.batch_factor = 1.0 if batch is None else batch.factor(balancer.hook.comm.rank)
+        if balancer is not None and model is not None:
+            is_further = model is not balancer.models[0]
+            if not is_further:
+                self.trial.work.on_forward()
+            if balancer.is_active:
+                reporter = balancer.reporter
+                if self._suspect and not is_elsewhere:
+                    reporter.doubt = reporter.doubt or self._suspect
+                reporter.on_forward(is_new_batch, is_elsewhere, is_further)
+            if (journal := model.hook.journal) is not None:
+                journal.batch_factor = 1.0 if batch is None else batch.factor(model.hook.comm.rank)
         self._suspect = None
         self._has_evaluated = False
-        if is_new_batch and batch is not None and batch.is_divided:
-            self._check_divided(ddp, batch)
+        if batch is not None and batch.is_divided:
+            if is_new_batch:
+                self._check_divided(batch)
+            if model is not None:
+                self._check_shapes(ddp, batch)
 
     def _after_forward(self, forward: Forward, output: Any) -> None:
         """The call may have begun a new stage of the training."""
         self._reshaping.close()
-        if self._is_on and forward.trains:
-            balancer = self._balancer_for(forward.module)
-            is_first = balancer is not None and balancer.reporter.computation is None
-            for tensor in tensors_in([output]) if is_first or self._is_divided else ():
-                node: Any = tensor.grad_fn  # torch's annotation makes `metadata` a method
-                if node is not None:
-                    node.metadata[_OUTPUT] = True
+        if self._is_on and forward.trains and (model := self._model_of(forward.module)):
+            assert self._balancer is not None
+            self._num_forwards += 1
+            is_first = self._balancer.reporter.computation is None
+            if is_first or self._is_divided or len(self._balancer.models) > 1:
+                model.mark(tensors_in([output]), self._num_forwards)
 
-    def _balancer_for(self, ddp: DistributedDataParallel) -> Balancer | None:
+    def _model_of(self, ddp: DistributedDataParallel) -> TrainedModel | None:
+        """Have the balancer follow a wrapper's training, or make a new one for it. Returns None for
+        a model that gets no shares."""
         hook = hook_of(ddp.module)
         balancer = self._balancer
         if hook is None or not hasattr(hook, "comm") or hook.comm.size == 1:
             return None
-        is_other = balancer is not None and balancer.hook.model is not hook.model
         if balancer is None or self._follows(balancer, hook):
             if balancer is not None:
                 balancer.end_shares(_SEVERAL_MODELS)
@@ -213,11 +218,10 @@ class UnequalBatches:
             balancer = Balancer(self._feed, self.trial, policy, self._fixed, self._on_end)
             self._balancer = balancer
             self._has_successor = False
-        elif is_other:
+        if (model := balancer.attach(hook)) is None:
             balancer.reporter.obstacle = Obstacle(_SEVERAL_MODELS)
             balancer.end_shares(_SEVERAL_MODELS)
             return None
-        balancer.attach(hook)
         if os.environ.get(OWN_DATA) == "1":
             balancer.reporter.obstacle = _OWN_DATA
         if not spans_run(ddp):
@@ -229,13 +233,13 @@ class UnequalBatches:
             balancer.leave(_JOIN)  # a rank without batches would come to no meeting
             self._feed.stop_guessing()
             self._say_if_asked(_JOIN.reason)
-        return balancer
+        return model
 
     def _follows(self, balancer: Balancer, hook: AbstractHook) -> bool:
         """Whether this hook's training comes after the balancer's, and gets shares of its own."""
-        if balancer.hook.model is not hook.model:
+        if (model := balancer.model_of(hook)) is None:
             return balancer.hook.closed or self._has_successor
-        return self._has_successor and hook.comm is not balancer.stage and not balancer.is_active
+        return self._has_successor and hook.comm is not model.stage and not balancer.is_active
 
     def _policy_for(self, hook: AbstractHook) -> Policy:
         if self._parts is not None:
@@ -298,8 +302,8 @@ class UnequalBatches:
         return () if self.why_no_takeover() else lost
 
     def _on_total(self, total: estimates.Total) -> None:
-        if self._balancer is not None:
-            self._balancer.grown_loss.on_total(total, self._feed.num_requests)
+        for model in list(self._balancer.models) if self._balancer else ():
+            model.grown_loss.on_total(total, self._feed.num_requests)
 
     # The weight of a gradient.
 
@@ -308,19 +312,27 @@ class UnequalBatches:
             return plain(*args, **kwargs)
         self.trial.work.on_backward()
         is_first = self._feed.on_backward()
-        self._is_own_loss = False
+        self._trained = None
         balancer = self._balancer
         global_batch = self._feed.global_batch
         if balancer is None or global_batch is None:
             return plain(*args, **kwargs)
+        losses = args[0] if args else kwargs["tensors"]
         if balancer.reporter.computation is None:
-            balancer.reporter.computation = self._computation(balancer, args, kwargs)
+            balancer.reporter.computation = self._computation(balancer, losses)
         if is_first:  # a later pass, as of a probe, may follow the sums for a log
-            balancer.grown_loss.before_backward(self._feed.num_requests)
-        if global_batch.is_divided:
-            self._weighted_backward(balancer, plain, *args, **kwargs)
-        else:
+            for model in balancer.models:
+                model.grown_loss.before_backward(self._feed.num_requests)
+        if global_batch.is_divided or (len(balancer.models) > 1 and lost_hosts_are_allowed()):
+            self._trained = model_behind(tree_leaves(losses), balancer.models)
+        weight = 1.0 if self._trained is None else self._trained.gradient_weight(global_batch)
+        if weight == 1.0:
             plain(*args, **kwargs)
+        else:
+            kwargs.pop("tensors", None)
+            with torch.enable_grad():
+                weighted = tree_map_only(torch.Tensor, lambda x: x * weight, losses)
+            plain(weighted, *args[1:], **kwargs)
         if balancer.is_active:
             balancer.reporter.memory.after_backward(global_batch.sizes[balancer.hook.comm.rank])
 
@@ -329,27 +341,14 @@ class UnequalBatches:
             self.trial.work.on_backward()
         return plain(*args, **kwargs)
 
-    def _computation(self, balancer: Balancer, args: Any, kwargs: Any) -> Computation:
+    def _computation(self, balancer: Balancer, losses: Any) -> Computation:
         assert self._feed.current is not None
-        nodes = nodes_behind(tree_leaves(args[0] if args else kwargs["tensors"]))
-        of_loss = takewhile(lambda node: _OUTPUT not in node.metadata, nodes)
+        nodes = takewhile(lambda x: OUTPUT not in x.metadata, nodes_behind(tree_leaves(losses)))
         return Computation(
             layers=tuple(map(type, balancer.hook.model.modules())),
             batch=self._feed.current.batch,
-            loss=tuple(node.name() for node in of_loss),
+            loss=tuple(node.name() for node in nodes),
         )
-
-    def _weighted_backward(
-        self, balancer: Balancer, plain: Callable[..., None], *args: Any, **kwargs: Any
-    ) -> None:
-        tensors = args[0] if args else kwargs["tensors"]
-        self._is_own_loss = _comes_from(tensors, balancer.hook.model)
-        if not self._is_own_loss or (weight := balancer.gradient_weight()) == 1.0:
-            return plain(*args, **kwargs)
-        kwargs.pop("tensors", None)
-        with torch.enable_grad():
-            weighted = tree_map_only(torch.Tensor, lambda x: x * weight, tensors)
-        return plain(weighted, *args[1:], **kwargs)
 
     @property
     def _is_divided(self) -> bool:
@@ -363,16 +362,17 @@ class UnequalBatches:
         self._overwritten = None
         if balancer is None or global_batch is None:
             return
-        is_reported = balancer.is_active and self._is_own_loss
+        is_reported = balancer.is_active and self._trained is not None and global_batch.is_divided
         if not (is_reported or lost_hosts_are_allowed()):
             return
         # The script may sum its loss over the ranks in place, before the backward pass or after it.
         earlier = (value for number, value in overwritten if number.data_ptr() == loss.data_ptr())
         own_loss = next(earlier, loss).clone()
+        model = self._trained or balancer.models[0]
         if is_reported:
-            balancer.reporter.on_loss(own_loss)
+            balancer.reporter.on_loss(balancer.models.index(model), own_loss)
         if lost_hosts_are_allowed():
-            balancer.grown_loss.add(global_batch, balancer.hook.comm.rank, own_loss)
+            model.grown_loss.add(global_batch, balancer.hook.comm.rank, own_loss)
 
     def _keep_value(self, tensor: object) -> None:
         """A collective may overwrite this argument, which may turn out to be the loss."""
@@ -383,7 +383,7 @@ class UnequalBatches:
 
     # What assumes equal batches.
 
-    def _check_divided(self, ddp: DistributedDataParallel, global_batch: GlobalBatch) -> None:
+    def _check_divided(self, global_batch: GlobalBatch) -> None:
         current = self._feed.current
         assert current is not None
         own = global_batch.sizes[rank()]
@@ -391,14 +391,20 @@ class UnequalBatches:
             self.trial.grown_to = max(self.trial.grown_to, own)
             if self._feed.obstacle:  # no meeting would act on it any more
                 self.trial.fail(self._feed.obstacle.reason)
-        if global_batch.is_full and own > current.batch and not self._checked_shapes:
-            self._checked_shapes = True
-            self._reshaping = watch_reshaping(ddp.module, current.batch, own, self.trial.fail)
         if current.batches is not self._watched_batches:
             self._watched_batches = current.batches
             for sampler in list(samplers_in(current.batches, current.dataset))[1:]:
                 self._sampler_length.watch(type(sampler))
         self._warn_of_length()
+
+    def _check_shapes(self, ddp: DistributedDataParallel, global_batch: GlobalBatch) -> None:
+        """Watch the layers in each model's first pass with a larger batch."""
+        assert self._feed.current is not None
+        usual = self._feed.current.batch
+        own = global_batch.sizes[rank()]
+        if global_batch.is_full and own > usual and ddp not in self._checked_shapes:
+            self._checked_shapes.add(ddp)
+            self._reshaping = watch_reshaping(ddp.module, usual, own, self.trial.fail)
 
     def _on_length(self, sampler: Any, place: str) -> None:
         with contextlib.suppress(TypeError):  # one that can't be hashed
@@ -443,20 +449,3 @@ class UnequalBatches:
                 if wrong and self.trial.has_begun:
                     self.trial.fail(wrong)
             return make_call(call)
-
-
-def _comes_from(losses: Any, model: torch.nn.Module) -> bool:
-    """Whether a backward pass is the model's, and not that of a copy or of a probe beside it.
-
-    Its outputs are a few nodes away. Its parameters show a loss that bypasses them, but reentrant
-    checkpointing hides them.
-    """
-    params: set[int] = set()
-    for node in nodes_behind(tree_leaves(losses)):
-        if _OUTPUT in node.metadata:
-            return True
-        if (leaf := getattr(node, "variable", None)) is not None:
-            params = params or set(map(id, model.parameters()))
-            if id(leaf) in params:
-                return True
-    return False

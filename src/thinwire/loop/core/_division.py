@@ -86,6 +86,12 @@ class Division:
             return Mode.UNEQUAL_BATCHES
         return Mode.ON_DEMAND if self.has_gone_by_speed else Mode.EQUAL
 
+    def follow(self, first: Division) -> None:
+        """This model trains on the batches of another, whose division decides their sizes."""
+        self.sizes = first.sizes
+        self.batch_factor = first.batch_factor
+        self.batch_obstacle = first.batch_obstacle
+
     def keep_batches_equal(self, obstacle: Obstacle) -> None:
         """The batches are equal, or are about to be."""
         self.sizes = ()
