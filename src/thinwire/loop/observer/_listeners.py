@@ -15,6 +15,7 @@ class Listener(Enum):
 
     START = "run/_starting.py"  # seeds the ranks, and compares their data at the first pass
     LAUNCHER = "run/rank.py"  # refuses a script that trains where no method can act
+    OWN_EXCHANGE = "run/_updates.py"  # finds one that sums its gradients by itself instead
     HOOKING = "run/_imposed.py"  # gives each DDP model the method, and logs the loss
     GOING_ON = "run/_going_on.py"  # lets the run go on without a lost joiner
     RESCUE = "run/_rescue.py"  # saves the weights if it can't
@@ -89,6 +90,7 @@ SCALER_UPDATED = (Listener.GRADIENTS, Listener.POSITION)  # the former completes
 # The other events.
 
 COLLECTIVE = (
+    Listener.OWN_EXCHANGE,  # only counts, and only until a method has begun
     # A rank that waits for this one, in either of the next two, must learn that it won't come.
     Listener.ON_DEMAND,
     Listener.WAITS,
