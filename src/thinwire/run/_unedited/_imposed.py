@@ -19,6 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from thinwire._base.advice import advise_flags
 from thinwire._base.importing import when_imported
+from thinwire._base.observing import tell
 from thinwire._base.parts import Parts
 from thinwire._base.patching import patch
 from thinwire._base.torch_internals import DDP_IGNORED
@@ -91,6 +92,16 @@ def impose(
     for name in LIGHTNINGS:
         when_imported(f"{name}.trainer.trainer", _add_to_lightning)
     return unequal
+
+
+def leave_to_script() -> None:
+    """Under `auto`, let a script that sums its gradients by itself train as under torchrun."""
+    if rank() == 0:
+        tell(
+            "the script sums its gradients by itself, so it trains as under torchrun. thinwire "
+            "can't send less, give faster ranks more work, or keep the weights if a host is lost"
+        )
+    current_launch().on_start(nn.Module())  # nothing says which module the script trains
 
 
 # Trainers.

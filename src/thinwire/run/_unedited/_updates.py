@@ -1,7 +1,9 @@
-"""Notices a training that uses no `torch.optim`, as Keras, fastai and updates by hand do."""
+"""Notices a training outside DDP: one that uses no `torch.optim`, as Keras, fastai and updates by
+hand do, and one that sums its gradients by itself."""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any
@@ -10,11 +12,17 @@ import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
 from thinwire._base.torch_internals import tree_leaves
-from thinwire.loop.interface import Listener, nodes_behind, observer
+from thinwire.loop.interface import Collective, Listener, nodes_behind, observer
 
 _WATCHED = 4
 _VALUES = 4096
 """The tensors of each backward pass that are looked at, and the values of each."""
+
+_SUMMED_STEPS = 2
+"""Steps whose gradients the script must have summed. A single sum may be of its first weights."""
+
+_SHARDING = ("torch.distributed.", "deepspeed.")
+"""Packages that sum gradients for a model of which a rank may hold only a part."""
 
 
 def watch_updates(on_update: Callable[[], None]) -> list[Callable[[], None]]:
@@ -37,6 +45,54 @@ def watch_updates(on_update: Callable[[], None]) -> list[Callable[[], None]]:
 
     events = observer.backward, observer.gradient
     return [event.listen(Listener.LAUNCHER, before_backward) for event in events]
+
+
+class OwnExchange:
+    """Notices a script that sums its gradients by torch.distributed, as kohya's and nanochat's do.
+    Between two updates, its sums then carry about as many values as a backward pass gives.
+
+    Args:
+        on_found: called once, before a backward pass.
+
+    Attributes:
+        stops: end the watching.
+    """
+
+    def __init__(self, on_found: Callable[[], None]):
+        self._on_found = on_found
+        self._gradient_values = 0
+        self._summed_values = 0
+        self._num_summed_steps = 0
+        self.stops = [
+            observer.backward.listen(Listener.LAUNCHER, self._on_backward),
+            observer.collective.listen(Listener.OWN_EXCHANGE, self._on_collective),
+            *watch_updates(self._on_update),
+        ]
+
+    def _on_backward(self, plain: Any, *args: Any, **kwargs: Any) -> Any:
+        values = sum(weight.numel() for weight in _weights(tree_leaves((args, kwargs))))
+        self._gradient_values = max(self._gradient_values, values)
+        return plain(*args, **kwargs)
+
+    def _on_collective(self, make_call: Callable[[Collective], Any], call: Collective) -> Any:
+        if "reduce" in call.name and not _calling_module().startswith(_SHARDING):
+            tensors = [x for x in tree_leaves(call.arguments) if isinstance(x, torch.Tensor)]
+            self._summed_values += sum(tensor.numel() for tensor in tensors)
+        return make_call(call)
+
+    def _on_update(self) -> None:
+        # Half is enough, since the graph may also lead to inputs, or to another model.
+        self._num_summed_steps += 0 < self._gradient_values <= 2 * self._summed_values
+        self._summed_values = 0
+        if self._num_summed_steps == _SUMMED_STEPS:
+            self._on_found()
+
+
+def _calling_module() -> str:
+    frame = sys._getframe(1)
+    while frame.f_back and frame.f_globals.get("__name__", "").startswith("thinwire."):
+        frame = frame.f_back
+    return frame.f_globals.get("__name__", "")
 
 
 def _weights(outputs: list[Any]) -> Iterator[torch.Tensor]:
