@@ -248,6 +248,54 @@ def test_everything_after_a_module_is_its_own(tmp_path):
     assert f"GOT __main__ {theirs}" in output
 
 
+OWN_EXCHANGE = """
+import copy, torch.distributed as dist
+reference = copy.deepcopy(net)
+{setup}
+for x in rows.split(8):
+    optimizer.zero_grad()
+    loss = loss_of(net, x[rank::2])
+    loss.backward()
+    dist.all_reduce(loss.detach())
+    {exchange}
+    optimizer.step()
+    reference.zero_grad()
+    loss_of(reference, x).backward()
+    for param in reference.parameters():
+        param.data -= 0.1 * param.grad
+torch.testing.assert_close(net.weight, reference.weight)
+"""
+
+EACH_GRADIENT = "for param in net.parameters(): dist.all_reduce(param.grad.div_(2))"
+
+IN_OPTIMIZER = """
+dist.init_process_group("gloo")
+def exchange(*_):
+    for param in net.parameters():
+        part = torch.empty(param.numel() // 2)
+        dist.reduce_scatter_tensor(part, param.grad.view(-1) / 2)
+        dist.all_gather_into_tensor(param.grad.view(-1), part)
+optimizer.register_step_pre_hook(exchange)
+"""
+
+
+@pytest.mark.parametrize(
+    ("setup", "exchange"), [(WRAP, EACH_GRADIENT), (IN_OPTIMIZER, "")], ids=["kohya", "nanochat"]
+)
+def test_auto_lets_a_script_sum_its_gradients_by_itself(tmp_path, setup, exchange):
+    codes, output = ranks(tmp_path, OWN_EXCHANGE.format(setup=setup, exchange=exchange), "t.py")
+    assert codes == [0, 0], output
+    assert output.count("sums its gradients by itself") == 1
+
+
+@pytest.mark.parametrize(("method", "exchange"), [("auto", ""), (LOCAL, EACH_GRADIENT)])
+def test_a_summed_loss_or_a_named_method_is_still_refused(tmp_path, method, exchange):
+    script = OWN_EXCHANGE.format(setup=WRAP, exchange=exchange)
+    codes, output = ranks(tmp_path, script, "--method", method, "t.py")
+    assert codes == [2, 2], output
+    assert "without reaching" in output
+
+
 @pytest.mark.parametrize(
     ("script", "said"),
     [

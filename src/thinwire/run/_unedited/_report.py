@@ -59,8 +59,8 @@ class RunReport:
             _render(self.folder)
         elif self._is_root and self.trained and not self.endings:
             tell(
-                "the training has ended. It ran by DDP alone, so thinwire has no report of it, and "
-                "can't say whether the other hosts helped"
+                "the training has ended. It ran without a method, so thinwire has no report of it, "
+                "and can't say whether the other hosts helped"
             )
         if self.is_new:
             with contextlib.suppress(OSError):  # only what nothing was written to

@@ -48,13 +48,13 @@ from thinwire.loop.launch import Launch, current_launch, set_launch
 from thinwire.methods.table import python_arguments
 from thinwire.run._unedited._frameworks import allow_any_device, place_frameworks
 from thinwire.run._unedited._going_on import GoingOn
-from thinwire.run._unedited._imposed import impose
+from thinwire.run._unedited._imposed import impose, leave_to_script
 from thinwire.run._unedited._mailbox import Mailbox
 from thinwire.run._unedited._report import RunReport
 from thinwire.run._unedited._rescue import Rescue
 from thinwire.run._unedited._starting import Start
 from thinwire.run._unedited._stopping import Stopping
-from thinwire.run._unedited._updates import watch_updates
+from thinwire.run._unedited._updates import OwnExchange, watch_updates
 from thinwire.run._unedited._warnings import show_warnings_once
 from thinwire.run._unedited.children import (
     Handover,
@@ -283,6 +283,8 @@ class _Watch:
             observer.before_update.listen(Listener.LAUNCHER, self._on_step),
             *watch_updates(self._on_update),
         ]
+        if self._spec.name == "auto":
+            self._watching += OwnExchange(leave_to_script).stops
         for name in ("spawn", "start_processes"):
             substitute(f"torch.multiprocessing.{name}", self._refuse_spawn)
         keep_launchers_here()
@@ -344,7 +346,9 @@ class _Watch:
         trainings = [*running, *open_hooks]
         if trainings:
             return method_name(trainings[0].method)
-        return "DDP" if isinstance(model, nn.parallel.DistributedDataParallel) else "a split model"
+        if isinstance(model, nn.parallel.DistributedDataParallel):
+            return "DDP"
+        return "a split model" if self._spec.name == SPLIT else "its own exchange"
 
     def check_batches(self) -> None:
         """The script has ended well, so make sure that it hasn't stopped at an unequal batch."""
