@@ -28,7 +28,7 @@ On each arrow the program runs (IN_METHOD) and may wait for other ranks. `_body.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol
@@ -65,6 +65,7 @@ from thinwire.loop.core._refuse import (
 )
 from thinwire.loop.core._states import Request, State
 from thinwire.loop.core._steps import GradientRules, StepAgreement, takes_local_steps
+from thinwire.loop.core._timing import StepTimer
 from thinwire.loop.core._unequal_lengths import AbstractJoin, start_join
 from thinwire.loop.core._unfreezing import can_unfreeze, refuse_unfreezing, take_in_unfrozen
 from thinwire.loop.data._checks import FirstBatchCheck, own_samples, watch_samplers
@@ -161,6 +162,7 @@ class Loop:
         before_zero_grad: called first in `optimizer.zero_grad()`.
         before_step: called first in `optimizer.step()` and in an early exchange.
         updates: the steps of this process in which its GradScaler has kept the gradient.
+        timers: those that leave out what happens within `aside`.
         after_step: called after each step.
         after_switch: called when the loop has got another method.
         before_finish: called before the method is run to its end.
@@ -201,6 +203,7 @@ class Loop:
         self.before_zero_grad: list[Callable[[], None]] = []
         self.before_step: list[Callable[[], None]] = []
         self.updates = 0
+        self.timers: list[StepTimer] = []
         self.after_step: list[Callable[[], None]] = []
         self.after_switch: list[Callable[[], None]] = []
         self.before_finish: list[Callable[[], None]] = []
@@ -392,9 +395,15 @@ class Loop:
         self._watch_forward()
         journal.count(self.model)
 
-    def aside(self) -> contextlib.AbstractContextManager[None]:
+    @contextlib.contextmanager
+    def aside(self) -> Iterator[None]:
         """Within, thinwire plans. The summary leaves that out of this machine's time alone."""
-        return contextlib.nullcontext() if self.journal is None else self.journal.aside()
+        with contextlib.ExitStack() as stack:
+            for timer in self.timers:
+                stack.enter_context(timer.leaving_out())
+            if self.journal is not None:
+                stack.enter_context(self.journal.aside())
+            yield
 
     def log(self, values: Values) -> None:
         """Log numbers for the step that is under way, or else for the one just taken."""

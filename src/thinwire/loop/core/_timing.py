@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import statistics
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from thinwire.loop.data._timing import LoadingClock
 from thinwire.wire.base import Comm
@@ -79,6 +80,14 @@ class StepTimer:
     def pause(self) -> None:
         """Leave out the time until the next `begin` or `end`."""
         self._began = None
+
+    @contextlib.contextmanager
+    def leaving_out(self) -> Iterator[None]:
+        """What happens within is no part of the step under way."""
+        before = self.elapsed()
+        yield
+        if self._began is not None:
+            self._began += self.elapsed() - before
 
     def drop_last(self) -> None:
         """The last step was none, since the script has skipped it."""
