@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 from unequal_ranks import Rows, unequal, wrapped
 
 import thinwire as tw
+from thinwire.loop.auto import _chooser
 
 pytestmark = [pytest.mark.distributed, pytest.mark.usefixtures("on_hosts")]
 
@@ -68,6 +69,18 @@ def test_shares_follow_the_speeds_after_steps_have_got_fewer_batches():
                     optimizer.step()
                     optimizer.zero_grad()
     assert gathered(len(x)) == [8, 24]
+
+
+def test_the_time_in_which_auto_plans_does_not_hide_the_ranks_speeds(monkeypatch):
+    with unequal() as run:
+        monkeypatch.setattr(_chooser, "peak_of", lambda _: run.compute(10_000 / (1, 3)[rank]) or 1)
+        model, optimizer = wrapped(run)
+        rank = dist.get_rank()
+        with tw.ddp_hook(model, method="auto", deadline=60):
+            for _, x, y in loader_of(12):
+                LOSSES["mean"](model(x), y).backward()
+                optimizer.step()
+    assert gathered(len(x)) == [24, 8]
 
 
 def sum_after(loss, scaler):

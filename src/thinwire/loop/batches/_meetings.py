@@ -78,6 +78,8 @@ class Meetings:
         self._undo.callback(setattr, self, "_is_active", False)
         self._undo.callback(self.timer.loading.start())
         if self._loop is not None:
+            # `auto` plans in the same first steps, which can take longer than a step does.
+            self._loop.timers.append(self.timer)
             self._loop.before_step.append(self._before_step)
             self._loop.after_step.append(self._after_step)
             self._loop.before_finish.append(self._before_finish)
@@ -89,6 +91,7 @@ class Meetings:
         """A further model trains within these steps, and its waits are no work either."""
         self._further[hook] = None
         for loop in hook.loops:
+            loop.timers.append(self.timer)
             loop.before_step.append(self._finish_computing)
         if isinstance(hook, DDPHook):
             hook.before_wait = self._finish_computing
