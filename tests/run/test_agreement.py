@@ -112,6 +112,13 @@ def test_a_loader_that_keeps_the_scripts_batch_is_known(splits, monkeypatch):
     assert (division.batch, division.splits_batches) == (4, splits)
 
 
+def test_a_batch_sampler_that_is_repeated_without_end_still_divides_the_data():
+    batches = torch.utils.data.BatchSampler(DistributedSampler(ROWS, 2, 0), 4, False)
+    endless = type("Endless", (), {"sampler": batches})()
+    division = source_of(DataLoader(ROWS, batch_sampler=endless), 2).division
+    assert (division.batch, division.divided) == (4, True)
+
+
 @pytest.mark.parametrize("divided", [True, False])
 def test_labels_that_a_collate_fn_numbers_are_compared(divided):
     texts = [("abc"[number % 3], f"text {number}") for number in range(60)]

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 import msgspec
-from torch.utils.data import DistributedSampler, IterableDataset
+from torch.utils.data import BatchSampler, DistributedSampler, IterableDataset
 
 from thinwire._base.printing import printable
 from thinwire.errors import InputError
@@ -87,6 +87,8 @@ def source_of(loader: Any, size: int) -> Source:
     by_batches = type(batches).__name__ == "BatchSamplerShard"
     splits = bool(getattr(batches if by_batches else loader, "split_batches", False))
     batches = batches.batch_sampler if by_batches else batches
+    if isinstance(getattr(batches, "sampler", None), BatchSampler):  # repeated without end
+        batches = batches.sampler
     sampler = getattr(batches, "sampler", None) if batches is not None else None
     sampler = getattr(loader, "sampler", None) if sampler is None else sampler
     by_samples = any(getattr(part, "num_replicas", 1) == size for part in (sampler, batches))

@@ -198,7 +198,7 @@ def describe_change(ranks: Sequence[Facts], schedule: Schedule | None) -> str:
         together = -(-first.length // (batches[0] * count))
         text += f". An epoch has {together} {'steps' if schedule else 'batches'} instead of {alone}"
     else:
-        text += ". A fixed number of steps then covers more samples, and does not end sooner"
+        text += ". If the script takes a fixed number of steps, it does not end sooner"
     if schedule is not None or "accelerate.accelerator" in sys.modules:
         text += ". If the script is written for one PC, `thinwire share` keeps its batch and steps"
     return text
