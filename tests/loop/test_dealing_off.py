@@ -19,12 +19,15 @@ pytestmark = pytest.mark.distributed
 SCRIPT = """
 import json, os, pathlib, sys, torch, torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler
-from thinwire.loop.core._timing import StepTimer
+from thinwire.loop.core import _timing
+from thinwire.loop.data._timing import LoadingClock
 from thinwire.loop.dealing._source import LoopCheck
 
 dist.init_process_group("gloo")
 habit, rank, clock = sys.argv[1], dist.get_rank(), [0.0]
-StepTimer._busy = lambda _: clock[0]
+_timing.StepTimer._busy = lambda _: clock[0]
+_timing.StepTimer._all_waits = lambda _: 0.0
+_timing.LoadingClock = lambda _: LoadingClock(float)
 LoopCheck._read = lambda *_: ""  # it would take this script's notes for a count of its steps
 data = torch.randn(32 * 40, 4, generator=torch.Generator().manual_seed(0))
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
