@@ -109,7 +109,7 @@ def train(line, folder):
     words += [*SHORT, "--pace=0.003"]
     place = {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1"}
     place |= {"MASTER_PORT": str(store.port), "TORCHELASTIC_USE_AGENT_STORE": "True"}
-    place |= {"TORCHELASTIC_RUN_ID": "none", "THINWIRE_VERBOSE": "1"}
+    place |= {"TORCHELASTIC_RUN_ID": "none"}
     with (folder / "log").open("a") as log, contextlib.ExitStack() as stack:
         ranks = []
         for rank in "01":

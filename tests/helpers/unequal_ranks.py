@@ -37,7 +37,7 @@ class Launcher:
 
 
 @contextlib.contextmanager
-def unequal(parts=None, seconds=(0.01, 0.03, 0.02), *, invited=True, exchange=0.0):
+def unequal(parts=None, seconds=(0.01, 0.03, 0.02), *, invited=True, exchange=0.0, verbose=True):
     """Within, a sample takes rank r `run.seconds[r]`, and a pass `run.fixed[r]` more. The script's
     model reports its samples by `run.compute`. Afterwards `run.told` has rank 0's words."""
     rank = dist.get_rank()
@@ -55,7 +55,7 @@ def unequal(parts=None, seconds=(0.01, 0.03, 0.02), *, invited=True, exchange=0.
         with (
             batches.undo,
             pytest.MonkeyPatch.context() as monkeypatch,
-            said() as lines,
+            said(verbose=verbose) as lines,
         ):
             monkeypatch.setattr(StepTimer, "_busy", lambda _: run.now)
             monkeypatch.setattr(StepTimer, "_all_waits", lambda _: 0.0)

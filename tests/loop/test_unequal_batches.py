@@ -450,10 +450,9 @@ def test_a_loop_that_allows_no_batches_on_demand_gets_unequal_ones(method):
     ("method", "size", "verbose"), [("ashl", {16}, 1), ("ashl", {16}, 0), ("auto", {16, 24, 8}, 1)]
 )
 def test_ashl_prefers_batches_on_demand_and_auto_unequal_ones(method, size, verbose, monkeypatch):
-    monkeypatch.setenv("THINWIRE_VERBOSE", str(verbose))
     # The check would take this whole file for the script, and the sizes for a count that it keeps.
     monkeypatch.setattr("thinwire.loop.dealing._source.LoopCheck._read", lambda *_: "")
-    with unequal() as run, (loaders := DealtLoaders()).undo:
+    with unequal(verbose=verbose) as run, (loaders := DealtLoaders()).undo:
         model, optimizer = wrapped(run)
         loader, sizes = loader_of(Rows(960)), []
         with tw.ddp_hook(model, method=method, deadline=60) as hook:

@@ -11,6 +11,8 @@ from unequal_ranks import Rows, unequal, wrapped
 
 import thinwire as tw
 from thinwire.loop.auto import _chooser
+from thinwire.loop.launch import Launch
+from thinwire.loop.record import _journal
 
 pytestmark = [pytest.mark.distributed, pytest.mark.usefixtures("on_hosts")]
 
@@ -81,6 +83,20 @@ def test_the_time_in_which_auto_plans_does_not_hide_the_ranks_speeds(monkeypatch
                 LOSSES["mean"](model(x), y).backward()
                 optimizer.step()
     assert gathered(len(x)) == [24, 8]
+
+
+@pytest.mark.parametrize(("verbose", "num_lines"), [(False, 1), (True, 2)])
+def test_only_verbose_prints_an_adjustment_of_the_shares(verbose, num_lines, monkeypatch):
+    monkeypatch.setattr(_journal, "current_launch", lambda: Launch(record="as under run"))
+    with unequal(verbose=verbose) as run:
+        model, optimizer = wrapped(run)
+        with tw.ddp_hook(model, method="auto", deadline=60):
+            for step, (_, x, y) in enumerate(loader_of(60)):
+                run.seconds[1] = 0.03 if step < 20 else 0.07
+                LOSSES["mean"](model(x), y).backward()
+                optimizer.step()
+    assert gathered(len(x)) == [28, 4]
+    assert run.told.count("the ranks' batches have") == num_lines
 
 
 def sum_after(loss, scaler):

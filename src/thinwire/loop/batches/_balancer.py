@@ -36,6 +36,7 @@ from thinwire.loop.batches._trial import EQUAL_FLAG, Trial, sizes_words
 from thinwire.loop.batches._work import TRAINED
 from thinwire.loop.core._division import Cause, Division, Obstacle
 from thinwire.loop.hooks._base import AbstractHook
+from thinwire.loop.record._journal import say
 from thinwire.tasks.fingerprint import data_difference
 
 _FIRST_REPORT = 5
@@ -211,8 +212,12 @@ class Balancer:
         else:
             self._set_shares(reports, timings)
 
-    def _say(self, text: str) -> None:
-        (log.note if self._is_over else self.hook.say)(text)
+    def _say(self, text: str, is_detail: bool = False) -> None:
+        """A detail is only for the report, the log and `--verbose`."""
+        if self._is_over:
+            log.note(text)
+        else:
+            say(text, self.hook.comm, self.hook.journal, brief=() if is_detail else None)
 
     def _learn_loss(self, reports: Sequence[Report]) -> None:
         by_rank = [{(x.position, x.model): x.size for x in report.losses} for report in reports]
@@ -391,7 +396,8 @@ class Balancer:
                 text += f"in place of {batch} each"
                 self.division.batch_factor = rule.sizes[self.hook.comm.rank] / batch
                 self.division.batch_obstacle = None
-            self._say(f"the ranks' batches {text}")
+            is_adjustment = rule.equal not in (before, rule.sizes)
+            self._say(f"the ranks' batches {text}", is_detail=is_adjustment)
 
     def _begin_trial(
         self, rule: ShareRule, limits: Limits, reports: Sequence[Report], timings: Sequence[Timing]
