@@ -146,6 +146,15 @@ def test_parts_hold_after_earlier_work_but_allow_no_restart(parts):
     assert not s.was_allowed
 
 
+def test_one_ranks_work_ends_the_trial_of_fixed_shares_at_the_first_meeting():
+    allowed = []
+    with script((3.0, 1.0)) as s:
+        s.train_unwrapped(8 * dist.get_rank())
+        s.wrap()
+        s.train(any_size, after_step=lambda _: allowed.append(s.run.launcher.allows))
+    assert not any(allowed[1:])
+
+
 @pytest.mark.parametrize(
     ("saved_after", "is_tried"), [(3, False), (1, True)], ids=["work", "only the first step"]
 )

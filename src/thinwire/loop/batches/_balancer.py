@@ -351,6 +351,8 @@ class Balancer:
 
     def _use_fixed(self, reports: Sequence[Report], is_new: bool) -> None:
         assert self._fixed is not None
+        if any(report.work for report in reports):
+            self._trial.end()  # each rank has begun it without knowing of the others' work
         if (doubt := _first_doubt(reports)) and not self._has_cautioned:
             self._has_cautioned = True
             self._say(f"{doubt.reason}. If that assumes equal batches, start with {EQUAL_FLAG}")
