@@ -284,6 +284,24 @@ register(
     Row("cv2", "imwrite", _NEW_FILES, "skip"),
 )
 register(
+    "Before the training, in the ranks of `thinwire run --hosts`",
+    Row("torch", "load", "to learn whether all ranks resume"),
+    Row("safetensors.torch", "load_file", "to learn whether all ranks resume"),
+)
+register(
+    "In a joiner's ranks of `thinwire run --hosts`",
+    Row("os", "listdir scandir stat lstat", "to show the first host's checkpoints"),
+    *(
+        Row(owner, name, "to fetch the checkpoint that the script opens")
+        for owner, name in (
+            ("builtins", "open"),
+            ("io", "open"),
+            ("torch.jit", "load"),
+            ("safetensors", "safe_open"),
+        )
+    ),
+)
+register(
     "In rank 0 of `thinwire run --hosts`",
     *(Row(module, names, "to see if a stopped script saves") for module, names in WRITERS.items()),
 )

@@ -102,6 +102,8 @@ class Offer(_Message, kw_only=True, frozen=True):
         withheld: The files that the program seems to need, and that aren't sent for a secret.
         folders: The folders that must exist, although no file in them is sent.
         import_folders: Those that belong on Python's path.
+        working_folder: Where the script runs, below the joiner's folder.
+        for_ranks: Whether the run is one of `run --hosts`, which prints less.
         is_early: Whether the files are only those known so far, and another offer follows.
         training: The training's number.
     """
@@ -116,6 +118,8 @@ class Offer(_Message, kw_only=True, frozen=True):
     withheld: list[_Line] = []
     folders: list[_Line] = []
     import_folders: list[_Line] = []
+    working_folder: _Line = ""
+    for_ranks: bool = False
     is_early: bool = False
     training: _Count = 0
 

@@ -56,6 +56,7 @@ BATCH = (Listener.GOING_ON, Listener.TIMING, Listener.UNEQUAL)  # cutting counts
 INDICES = (Listener.UNEQUAL,)
 
 WRAPPER = (
+    Listener.START,  # tells a rank that loads a checkpoint that this one trains without it
     Listener.HOOKING,  # the others need the model's hook
     Listener.OTHER_MODELS,
     Listener.UNEQUAL,
@@ -91,6 +92,7 @@ SCALER_UPDATED = (Listener.GRADIENTS, Listener.POSITION)  # the former completes
 
 COLLECTIVE = (
     Listener.OWN_EXCHANGE,  # only counts, and only until a method has begun
+    Listener.START,  # tells a rank that loads a checkpoint that this one waits elsewhere
     # A rank that waits for this one, in either of the next two, must learn that it won't come.
     Listener.ON_DEMAND,
     Listener.WAITS,
