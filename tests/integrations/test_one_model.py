@@ -35,8 +35,10 @@ from torch import nn
 from torch import save as imported_save
 
 import thinwire as tw
+from thinwire.errors import InputError
 from thinwire.loop.base._wrappers import alive
 from thinwire.loop.hooks import _checkpoints, _group
+from thinwire.loop.hooks._checkpoint_files import check_same_folder, complete_file
 from thinwire.loop.shared import _mean
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("on_hosts")]
@@ -393,6 +395,15 @@ def test_lightning_resumes_from_rank_0s_file(monkeypatch):
         assert Path("saved/last.ckpt").exists() == (tw.rank() == 0)
         resumed = fitted([ModelCheckpoint("saved", save_last=True)], resume)
         assert one_model(resumed) == close_to(mean_after(9))
+
+
+def test_a_host_with_another_version_of_a_checkpoint_takes_rank_0s():
+    Path("last.ckpt").write_text(f"rank {tw.rank()}")
+    assert Path(complete_file("last.ckpt")).read_text() == "rank 0"
+    assert Path("last.ckpt").read_text() == f"rank {tw.rank()}"
+    check_same_folder(Path(f"step-8-of-rank-{tw.rank()}"))
+    with pytest.raises(InputError, match="rank 0 resumes from step-8, and rank 1 from step-4"):
+        check_same_folder(Path("step-4" if tw.rank() else "step-8"))
 
 
 @pytest.mark.skipif(version("lightning").startswith("2.5."), reason="no WeightAveraging yet")

@@ -32,6 +32,7 @@ from thinwire.loop.interface import (
     read_parts,
     tell_of_equal_steps,
     tell_schedule,
+    unless_stale,
     write_part,
 )
 from thinwire.loop.launch import current_launch
@@ -236,9 +237,7 @@ def _eval_save_periods(args: Any, state: Any, loader: Any) -> list[int]:
 
 
 def _resume(trainer: Any, hook: AbstractHook, checkpoint: Path, loader: Any) -> AbstractHook:
-    parts = read_parts(hook, checkpoint)
-    if hook.comm.rank and any(part["weights"] != hook.digests() for part in parts.values()):
-        parts = {}  # another run has left this checkpoint on this host
+    parts = unless_stale(hook, read_parts(hook, checkpoint))
     hook = HookSettings.resume(hook, parts, trainer.state.global_step)
     checkpoints.report_shifted_epoch(trainer, loader)
     return hook

@@ -695,7 +695,10 @@ class Loop:
         """Refuse to resume a synchronous method at unequal steps. All ranks call. Blocks."""
         counts = self.control.share(steps, "resumed steps")
         if len(set(counts)) > 1 and self.method.steps_together:
-            raise InputError(f"the ranks' checkpoints are from different steps, by rank: {counts}")
+            raise InputError(
+                f"the ranks' checkpoints are from different steps, by rank: {counts}. Have all "
+                "ranks load the same checkpoint, and copy it to a host that has an older one"
+            )
 
     def restart(self, steps: int, state: Mapping[str, Any], rng: Any, shared_rng: Any) -> None:
         """Restart the method from a state; see `MethodState`. May block."""

@@ -206,15 +206,18 @@ class AbstractHook(ABC):
         first = parts[min(parts)] if parts else None
         if self.bare_name or (self.loops and self.loops[0].chooser is not None):
             saved = first and [first["method"], first["size"], first["state"][0]["steps"]]
-            if all(choices := control.share(saved, "saved method")):
-                self._adopt(*choices[0])
+            # Rank 0's counts also if a rank has none, as after the run went on without that rank.
+            if choice := control.share(saved, "saved method")[0]:
+                self._adopt(*choice)
         whole = rank in parts and parts[rank]["size"] == self.comm.size
-        reports = control.share([next(self._objections(first), ""), whole], "resume")
-        problem = next((text for text, _ in reports if text), "")
+        objection = next(self._objections(first), "")
+        done = steps if objection or first is None else first["state"][0]["steps"]
+        reports = control.share([objection, whole, done], "resume")
+        problem = next((text for text, _, _ in reports if text), "")
         if problem or first is None:
-            self._restore(None, None, steps)
+            self._restore(None, None, steps or reports[0][2])
             self._warn(f"{problem}: the method restarts from the loaded weights")
-        elif all(whole for _, whole in reports):
+        elif all(whole for _, whole, _ in reports):
             self._restore(parts[rank]["state"], first["state"], steps)
         else:
             self._restore(None, first["state"], steps)

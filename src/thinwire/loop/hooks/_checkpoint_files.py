@@ -7,6 +7,7 @@ read with what the best-stocked rank can.
 
 from __future__ import annotations
 
+import hashlib
 import itertools
 import json
 import re
@@ -14,10 +15,13 @@ import zipfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from thinwire.errors import InputError
 from thinwire.loop.hooks._group import group_rank, send_files, share
 
 _OF_ONE_RANK = re.compile(r"(thinwire|rng_state|random_states)_\d+(\.\d+)?\.\w+")
 """Files that each rank writes for itself."""
+
+_COPIES = ".thinwire-copies"
 
 
 def part_name(rank: int, index: int = 0) -> str:
@@ -79,8 +83,23 @@ def complete_folder(folder: Path, usable: Callable[[Mapping[str, int]], bool] = 
     return True
 
 
+def check_same_folder(folder: Path) -> None:
+    """Raise an InputError if the ranks have found different checkpoints. All ranks call. Blocks."""
+    names = share(folder.name)
+    first = re.findall(r"\d+", names[0])
+    for rank, name in enumerate(names):
+        pairs = zip(first, re.findall(r"\d+", name), strict=False)
+        # Each rank may have a folder with its own number.
+        if any(a != b and (int(a), int(b)) != (0, rank) for a, b in pairs):
+            raise InputError(
+                f"the ranks begin at different steps: rank 0 resumes from {names[0]}, and rank "
+                f"{rank} from {name}. Name the checkpoint in the script's arguments, or copy the "
+                "newest one to every host"
+            )
+
+
 def complete_file(path: str | None) -> str | None:
-    """Give the ranks that lack it a checkpoint that is one file. All ranks call. Blocks.
+    """Give all ranks the lowest rank's checkpoint, which is one file. All ranks call. Blocks.
 
     Args:
         path: the file that this rank was told to resume from; None if it has found none.
@@ -94,9 +113,21 @@ def complete_file(path: str | None) -> str | None:
     if root is None:  # such as an address on the web
         return path
     theirs = Path(files[root][0])
-    if size and path:
+    # A host may still have the copy of an earlier resume, or have found an older checkpoint.
+    is_alike = size == files[root][1]
+    if sum(other == files[root][1] for _, other in files) > 1:
+        digests = share(_digest(Path(path)) if path and is_alike else b"")
+        is_alike = digests[group_rank()] == digests[root]
+    if is_alike and path:
         own, lacking = Path(path), []
     else:
         own, lacking = Path(path or theirs).with_name(theirs.name), [theirs.name]
+        if size and own.exists():  # it isn't thinwire's to replace
+            own = own.parent / _COPIES / own.name
     send_files(own.parent, root, {theirs.name: files[root][1]}, lacking)
     return str(own)
+
+
+def _digest(path: Path) -> bytes:
+    with path.open("rb") as stream:
+        return hashlib.file_digest(stream, "sha256").digest()

@@ -12,7 +12,7 @@ import io
 import itertools
 import os
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -32,7 +32,12 @@ from thinwire.loop.base._equalize import PIECE
 from thinwire.loop.base._wrappers import alive, asked_by_thinwire
 from thinwire.loop.core._refuse import SavedOnBuckets
 from thinwire.loop.hooks._base import AbstractHook, Part
-from thinwire.loop.hooks._checkpoint_files import complete_file, complete_folder, part_name
+from thinwire.loop.hooks._checkpoint_files import (
+    check_same_folder,
+    complete_file,
+    complete_folder,
+    part_name,
+)
 from thinwire.loop.hooks._group import has_lost_a_rank, share
 from thinwire.loop.launch import current_launch
 from thinwire.loop.observer._calls import Forward
@@ -43,6 +48,9 @@ from thinwire.runtime.control import gather
 from thinwire.wire.base import Comm
 
 KEY = "thinwire"
+
+load_watchers: list[Callable[[str], None]] = []
+"""Called with the folder before Accelerate's `load_state` waits for the other ranks. May block."""
 
 _HELD = "thinwire: rank 0 holds "
 """Travels with a digest in the place of a tensor."""
@@ -81,6 +89,14 @@ def read_parts(
         if (file := part_file(folder, rank, index)).exists():
             return {rank: read_file(file)["part"]}
     return {}
+
+
+def unless_stale(hook: AbstractHook, parts: dict[int, Part]) -> dict[int, Part]:
+    """What `read_parts` has found, unless this rank's state was saved with other weights than the
+    loaded ones. Another run has then left it on this host, or the run went on without the host."""
+    own = parts.get(hook.comm.rank)
+    is_stale = own is not None and not set(own["weights"]) <= set(hook.digests())
+    return {} if hook.comm.rank and is_stale else parts
 
 
 def gather_parts(hook: AbstractHook) -> dict[int, Part]:
@@ -172,12 +188,24 @@ def watch_loads(accelerator: Any) -> None:
     if "load_state" in vars(accelerator):
         return
 
+    is_named = True
+
+    def complete(folder: str) -> None:
+        for watcher in load_watchers:
+            watcher(folder)
+        check_same_folder(Path(folder))
+        complete_folder(Path(folder).expanduser())
+
     def load_state(load: Any, input_dir: str | None = None, *args: Any, **kwargs: Any) -> Any:
+        nonlocal is_named
+        is_named = input_dir is not None
         if input_dir is not None:
-            complete_folder(Path(input_dir).expanduser())
+            complete(input_dir)
         return load(input_dir, *args, **kwargs)
 
     def note(models: Any, folder: str) -> None:
+        if not is_named:  # Accelerate has looked for its newest checkpoint
+            complete(folder)
         _loaded_from[accelerator] = folder, set()
 
     patch("accelerate.Accelerator.load_state", load_state, on=accelerator)
@@ -269,7 +297,8 @@ class ScriptCheckpoints:
 
     def before_training(self) -> None:
         """Resume from what was loaded since the last step: by now the model is loaded, too."""
-        parts = self._optimizer.param_groups[0].pop(self._key, self._loaded)
+        in_folder = self._loaded and unless_stale(self._hook, self._loaded)
+        parts = self._optimizer.param_groups[0].pop(self._key, in_folder)
         lacks = not (self._trained or self._by_thinwire) and self._optimizer.state
         self._loaded, self._trained = None, True
         if parts is not None:
