@@ -49,7 +49,15 @@ from thinwire.loop.hooks._checkpoint_files import (
     part_name,
     readable_files,
 )
-from thinwire.loop.hooks._checkpoints import KEY, gather_parts, read_parts, watch_loads, write_part
+from thinwire.loop.hooks._checkpoints import (
+    KEY,
+    gather_parts,
+    load_watchers,
+    read_parts,
+    unless_stale,
+    watch_loads,
+    write_part,
+)
 from thinwire.loop.hooks._fallback import NO_OPTIMIZER, accept_fallback, check_world, keep_exact
 from thinwire.loop.hooks._group import end_with_one_model, equalize_by_group, group_rank, share
 from thinwire.loop.hooks._muted import LoopHook
@@ -131,6 +139,7 @@ __all__ = [
     "items_in",
     "keep_exact",
     "keep_frozen",
+    "load_watchers",
     "may_train",
     "method_name",
     "nodes_behind",
@@ -160,6 +169,7 @@ __all__ = [
     "tell_epoch",
     "tell_of_equal_steps",
     "tell_schedule",
+    "unless_stale",
     "unwrapped",
     "warn_of_unequal",
     "watch_loads",

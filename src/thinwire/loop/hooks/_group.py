@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch import nn
 
 from thinwire._backend.estimates import gather_objects, repeating_for_lost
-from thinwire._base.observing import tell
+from thinwire._base.observing import explain, tell
 from thinwire._base.system.files import replace
 from thinwire.loop.base._equalize import (
     PIECE,
@@ -128,7 +128,7 @@ def send_files(folder: Path, root: int, sizes: Mapping[str, int], lacking: list[
     total, done, last_line = sum(sizes[name] for name in names), 0, time.monotonic()
     speaks, ranks = group_rank() == 0, ", ".join(str(r) for r, x in enumerate(wanted) if x)
     if speaks:
-        tell(
+        (tell if total > PIECE else explain)(
             f"rank {ranks} can't resume from {folder} as it is there, so rank {root} sends "
             f"{format_size(total)} ({', '.join(names[:4])}{', ...' * (len(names) > 4)})"
         )
