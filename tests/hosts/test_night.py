@@ -12,8 +12,7 @@ import pytest
 from thinwire._base.system import awake, kind
 from thinwire.hosts._channel import EndedError
 from thinwire.hosts._files import sending
-from thinwire.hosts._files.bundle import Bundle
-from thinwire.hosts._files.named import state_named_by
+from thinwire.hosts._files.bundle import Bundle, make_bundle
 from thinwire.hosts._meeting import entering, routes
 from thinwire.hosts._meeting import lobby as _lobby
 from thinwire.hosts._meeting.entering import Entrance
@@ -114,13 +113,14 @@ def test_sleep_is_held_off_for_as_long_as_the_block_lasts(tmp_path, monkeypatch,
     [
         ("exists('snapshot.pt')", "snapshot.pt"),
         ("Path(args.out) / 'progress.json'", "out/progress.json"),
-        ("f'{args.out}/epoch{n:03d}.pth'", "out/epoch007.pth"),
+        ("f'{args.out}/fold{n:03d}.npz'", "out/fold007.npz"),
         ("'saved/%d.pkl' % n", "saved/3.pkl"),
-        ("args.name + '.pt'", "small.pt"),
+        ("args.name + '.npy'", "small.npy"),
         ("load_from_disk('tokenized')", "tokenized/state.json"),
     ],
 )
 def test_a_scripts_own_checkpoints_and_caches_are_found_by_its_code(project, code, name):
     others = dict.fromkeys(["other.pt", "notes.txt", "out/log.txt"], "")
-    folder = project({"t.py": f"{code}\nf'{{x}}.txt', f'{{x}}.pt'", name: "", **others})
-    assert {*state_named_by(["t.py", "--out=out", "--name", "small"])} == {folder / name}
+    project({"t.py": f"{code}\nf'{{x}}.txt', f'{{x}}.pt'", name: "", **others})
+    bundle = make_bundle(["t.py", "--out=out", "--name", "small"], for_ranks=True)
+    assert {file.name for file in bundle.files} == {"t.py", name}

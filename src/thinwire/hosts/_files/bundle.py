@@ -18,16 +18,26 @@ from pathlib import Path
 from thinwire._base.observing import tell
 from thinwire._base.secrets import holds_secret, is_secret_setting, suggests_secret, text_of
 from thinwire.errors import InputError
-from thinwire.hosts._files.companions import OPENED_UNSEEN, with_companions
+from thinwire.hosts._files.checkpoints import holds, is_checkpoint, is_weights
+from thinwire.hosts._files.companions import OPENED_UNSEEN, SAMPLE, with_companions
 from thinwire.hosts._files.imports import Imports
 from thinwire.hosts._files.interfaces import trains_itself
 from thinwire.hosts._files.leftovers import ESCAPES
 from thinwire.hosts._files.listing import some
-from thinwire.hosts._files.mentions import named_in_code
+from thinwire.hosts._files.mentions import named_in_code, named_in_tables
+from thinwire.hosts._files.named import inputs_named, labels_beside
 from thinwire.hosts._files.packages import packages_of
-from thinwire.hosts._files.remarks import may_read_more, remarks_on
-from thinwire.hosts._files.selection import MAX_FILES, Selection, is_data, is_text
+from thinwire.hosts._files.remarks import Remarks, may_read_more, remarks_on
+from thinwire.hosts._files.selection import (
+    MAX_FILES,
+    OUTPUT_FOLDER,
+    Selection,
+    is_data,
+    is_output_folder,
+    is_text,
+)
 from thinwire.hosts._files.settings_files import is_settings, rewritten
+from thinwire.hosts._files.uses import Uses
 from thinwire.hosts._messages import File, Package
 from thinwire.run.program import Program
 from thinwire.units import format_size
@@ -43,8 +53,6 @@ _LIKELY_OUTPUT = re.compile(
 )
 """Those that some scripts read from, so that `--send` may overrule the guess."""
 
-_OUTPUT_FOLDER = re.compile(r"out|(output|result|log|checkpoint|ckpt|save|sample|plot|figure)s?")
-
 _PLACE = re.compile(
     r"dir|path|folder|root|file|data|model|tokenizer|adapter|weight|checkpoint|ckpt|resume|conf"
     r"|train|val|test|dev$|image|img|mask|annot|audio|video|corpus|input|source|src|base|location",
@@ -58,6 +66,11 @@ _QUANTIZED = re.compile(r"BitsAndBytes|load_in_[48]bit|quantization_bit|bnb[-_]|
 """Transformers imports bitsandbytes for these, and the script doesn't."""
 
 _SLOW_BYTES, _SLOW_FILES = 10**9, 20_000
+
+_MAX_GUESSED_BYTES = 2 * 10**9
+_MAX_GUESSED_FILES = 100_000
+"""What a folder may have that only the code names. A string may name it by chance, and a larger one
+takes a slow link so long that the user should decide."""
 
 _COARSEST_TICK = 2.0
 """Seconds between two times that FAT can store."""
@@ -80,6 +93,11 @@ class Bundle:
         withheld: The files that the program seems to need, and that stay here for a secret.
         folders: those that the program expects to exist, although no file in them is sent.
         import_folders: those of the working folder that this Python has on its path.
+        for_ranks: Whether it is for `run --hosts`.
+        working_folder: Where the ranks run, below the joiner's folder.
+        unsent: The paths that a joiner's script may miss, as `--send` takes them.
+        outside: Further ones, which the code names outside the project, so `--send` doesn't help.
+        places: The folders and files that the command names, also as its output.
         is_early: whether the program may still read further files before it trains.
         may_grow: whether an early bundle's code, tables or settings name further files.
         trains_itself: whether the user's code trains, and is no GUI and starts no other program.
@@ -94,9 +112,19 @@ class Bundle:
     withheld: list[str] = field(default_factory=list)
     folders: list[str] = field(default_factory=list)
     import_folders: list[str] = field(default_factory=list)
+    for_ranks: bool = False
+    working_folder: str = ""
+    unsent: list[str] = field(default_factory=list)
+    outside: list[str] = field(default_factory=list)
+    places: list[Path] = field(default_factory=list)
     is_early: bool = False
     may_grow: bool = False
     trains_itself: bool = False
+
+    @property
+    def top(self) -> Path:
+        """The folder here that a joiner's folder stands for."""
+        return Selection(Path.cwd(), self.working_folder).top
 
 
 def make_bundle(
@@ -109,6 +137,7 @@ def make_bundle(
     read: Sequence[Path] = (),
     written: Sequence[Path] = (),
     is_early: bool = False,
+    for_ranks: bool = False,
 ) -> Bundle:
     """Find what a command needs in and around the working folder.
 
@@ -123,6 +152,8 @@ def make_bundle(
         written: What the running program has made or written. No remark names it.
         is_early: whether the program is still being watched. A file that its code only names is
             then not opened, since that would look like the program's own reading.
+        for_ranks: Whether it is for `run --hosts`, whose ranks start together. Nobody can watch the
+            script read first, so what its code names is sent. Checkpoints follow on demand.
 
     Raises:
         InputError: the program or something of `send` may not be sent, a file can't be read, or
@@ -131,7 +162,7 @@ def make_bundle(
     if odd := [word for word in command if not is_text(word)]:
         raise InputError(f"the argument {odd[0]!r} is not valid text, so it can't be sent")
     try:
-        collector = _Collector(Selection(Path.cwd()), files, is_early)
+        collector = _Collector(Selection(Path.cwd()), files, is_early, for_ranks)
         return collector.collect(command, options, send, out, read, written)
     except OSError as error:
         raise InputError(f"{error.filename} can't be read to be sent: {error.strerror}") from None
@@ -156,8 +187,14 @@ def check_at_start(command: Sequence[str], send: Sequence[str]) -> list[str]:
 
 
 class _Collector:
-    def __init__(self, selection: Selection, with_files: bool, is_early: bool):
+    def __init__(
+        self, selection: Selection, with_files: bool, is_early: bool, for_ranks: bool = False
+    ):
         self._is_early = is_early
+        self._for_ranks = for_ranks
+        selection.leaves_checkpoints = for_ranks
+        self._uses = Uses()
+        self._places: list[Path] = []
         self._selection, self._root, self._with_files = selection, selection.root, with_files
         self._imports = Imports()
         self._on_path = [
@@ -165,6 +202,9 @@ class _Collector:
             for folder in dict.fromkeys(map(selection.absolute, sys.path))
             if self._root in folder.parents and folder.is_dir() and not selection.why_not(folder)
         ]
+        if for_ranks:  # as after PYTHONPATH=..
+            entries = os.environ.get("PYTHONPATH", "").split(os.pathsep)
+            self._on_path += [x for x in map(selection.absolute, entries) if self._is_near(x)]
         self._roots = [self._root, *self._on_path]
         self._asked: dict[Path, str] = {}
         self._inputs: dict[Path, None] = {}
@@ -199,6 +239,7 @@ class _Collector:
                 command=[],
                 options=options,
                 packages=self._packages(command),
+                for_ranks=self._for_ranks,
                 is_early=self._is_early,
                 trains_itself=trains_here,
             )
@@ -211,36 +252,60 @@ class _Collector:
         self._follow([file for file in selection.files.values() if file.suffix != ".json"])
         if read and not self._is_early:
             self._add_read(read)
+        if self._for_ranks:
+            self._add_named(command[len(program) :])
         named = named_in_code(self._imports.texts, selection)
         self._add_package_data(named)
         names = sorted(selection.files)
         if selection.size > _SLOW_BYTES or len(names) > _SLOW_FILES:
             tell(f"reading {len(names):,} files, {format_size(selection.size)}, for their digests")
         sources = [self._rewritten.get(selection.files[n]) or selection.files[n] for n in names]
-        remarks = [] if self._is_early else self._remarks(named, set(written))
+        remarks = Remarks([], [], []) if self._is_early else self._remarks(named, set(written))
+        on_path = [folder for folder in self._on_path if folder.is_relative_to(selection.top)]
         return Bundle(
             command=words,
             options=options,
             files=list(map(described, names, sources)),
             sources=sources,
             packages=self._packages(command),
-            remarks=[*remarks, *self._token_warning(filter(self._is_sent, self._read_files()))],
+            remarks=[
+                *remarks.lines,
+                *self._token_warning(filter(self._is_sent, self._read_files())),
+            ],
             withheld=self._withheld(),
             folders=self._folders(named),
-            import_folders=list(map(selection.name_of, self._on_path)),
+            import_folders=list(map(selection.name_of, on_path)),
+            for_ranks=self._for_ranks,
+            working_folder=self._working_folder(),
+            unsent=remarks.unsent,
+            outside=remarks.outside,
+            places=[*self._asked, *self._places],
             is_early=self._is_early,
             may_grow=self._is_early and may_read_more(selection, [*named, *self._doubtful]),
             trains_itself=trains_here,
         )
 
-    def _remarks(self, named: Sequence[Path], written: set[Path]) -> list[str]:
+    def _remarks(self, named: Sequence[Path], written: set[Path]) -> Remarks:
         """The program's own output is no file that a joiner could miss."""
         imports = self._imports
-        if imports.outputs and named:
+        if self._for_ranks:
+            inputs = [(text, file) for text, file in imports.texts if self._uses.may_be_input(text)]
+            named = [x for x in named_in_code(inputs, self._selection) if not self._follows(x)]
+        elif imports.outputs and named:
             inputs = [text for text in imports.texts if text not in imports.outputs]
             named = named_in_code(inputs, self._selection)
         missed = [path for path in named if written.isdisjoint([path, *path.parents])]
         return remarks_on(self._selection, missed, self._doubtful)
+
+    def _follows(self, path: Path) -> bool:
+        """Whether a joiner gets it on demand."""
+        if not path.is_relative_to(self._selection.top) or self._selection.is_private(path):
+            return False
+        if os.path.isdir(path):
+            return is_checkpoint(path) or (
+                is_output_folder(path) and bool(holds(path, is_checkpoint))
+            )
+        return is_weights(path)
 
     def check_asked(self, text: str) -> None:
         for path in self._demanded(text):
@@ -314,6 +379,83 @@ class _Collector:
                 self._read_inside(file)
         self._follow(files)
 
+    def _add_named(self, arguments: Sequence[str]) -> None:
+        """Take what the code names, and what the settings and tables among that name."""
+        selection = self._selection
+        files, folders = inputs_named(self._imports, self._uses, arguments, selection)
+        # Settings first, since they name the output folder. Only then can it be left out.
+        self._follow([x for x in files if x.suffix != ".py" and self._is_few(x, files)])
+        with self._unless_too_much():
+            selection.read.update(files)
+            selection.add_files(files)
+        for file in files:
+            if file.suffix == ".py" and file not in selection.left_out:
+                self._read_inside(file)
+        self._add_inputs()
+        folders += labels_beside(self._needed)
+        for folder in sorted(folders, key=lambda path: -len(path.parts)):
+            self._add_guessed(folder)
+        listed = named_in_tables(list(selection.files.values()), selection)
+        with self._unless_too_much():
+            # Any text may mention a file that lies beside the script.
+            files = [x for x in listed if x.parent != self._root or SAMPLE.fullmatch(x.name)]
+            selection.add_files([x for x in files if selection.top in x.parents])
+
+    def _is_few(self, file: Path, files: Sequence[Path]) -> bool:
+        """The JSON files that a pattern matches are samples, and no settings."""
+        return not self._selection.why_not(file) and (file.suffix != ".json" or len(files) < 100)
+
+    def _add_guessed(self, folder: Path) -> None:
+        if self._selection.why_not(folder) or folder in self._places:
+            return
+        if self._uses.writes_to(folder):
+            self._selection.saved_to.add(folder)
+        size = 0
+        count = 0
+        for parent, _, names in os.walk(folder):
+            files = [Path(parent, name) for name in names]
+            count += len(files)
+            size += sum(x.stat().st_size for x in files if x.is_file() and not is_checkpoint(x))
+            if size > _MAX_GUESSED_BYTES or count > _MAX_GUESSED_FILES:
+                return
+        with self._unless_too_much():
+            self._selection.add(folder)
+
+    @contextlib.contextmanager
+    def _unless_too_much(self) -> Iterator[None]:
+        """A guess must not stop the run. The list then names its files as not sent."""
+        selection = self._selection
+        files = dict(selection.files)
+        size = selection.size
+        try:
+            yield
+            for name in selection.files.keys() - files.keys():
+                if not os.access(selection.files[name], os.R_OK):
+                    raise PermissionError
+        except (InputError, OSError):
+            selection.files = files
+            selection.size = size
+
+    def _is_near(self, folder: Path) -> bool:
+        """Whether a folder above the working folder may be the project's."""
+        if folder not in self._root.parents[:2]:
+            return False
+        return not any(part.startswith(".") for part in self._root.relative_to(folder).parts)
+
+    def _follow_imports_up(self) -> None:
+        """If the program imports from above its working folder, a joiner gets that layout."""
+        selection = self._selection
+        self._uses = self._imports.uses()
+        for folder in [*self._imports.added, *self._on_path]:
+            modules = (x for x in self._imports.imported if not x.is_relative_to(self._root))
+            if any(module.is_relative_to(folder) for module in modules):
+                top = next((x for x in self._root.parents if folder.is_relative_to(x)), self._root)
+                if top in selection.top.parents and self._is_near(top):
+                    selection.top = top
+
+    def _working_folder(self) -> str:
+        return "" if self._selection.top == self._root else self._selection.name_of(self._root)
+
     def _add_hydras_settings(self) -> None:
         for folder in self._imports.settings:
             pattern = "*.y*ml" if folder == self._root else "**/*.y*ml"
@@ -346,6 +488,8 @@ class _Collector:
         if (program := Program.of(command)).is_module:
             if not self._imports.read_module(program.target, self._roots):
                 self._imports.modules[program.target.partition(".")[0]] = True
+            if self._for_ranks:
+                self._follow_imports_up()
             return list(command[:2])
         if tool := program.tool:
             self._imports.modules[tool.module.partition(".")[0]] = True
@@ -357,7 +501,9 @@ class _Collector:
         if script.suffix.lower() == ".ipynb":
             self._rewritten[script] = _without_outputs(script)
         self._imports.read(script, self._roots)
-        return [self._selection.name_of(script)]
+        if self._for_ranks:
+            self._follow_imports_up()
+        return [self._selection.relative_name(script)]
 
     def _method(self, text: str) -> str:
         """Note the user's own method, as in mine:Method or mine.py:Method:every=2."""
@@ -408,6 +554,11 @@ class _Collector:
             self._take(self._catalogued(text))
         if _is_output(key):
             return self._output(key, text, path)
+        if _name_in_code(key) in self._uses.written and is_data(path) and path != self._root:
+            selection.saved_to.add(path)
+            if self._is_only_result(key, path):
+                self._places.append(path)
+                return self._translated(text, path)
         if paths := [path] if is_data(path) else selection.matches(path):
             if file is None and is_settings(path) and not suggests_secret(key):
                 selection.program.add(path)
@@ -426,39 +577,52 @@ class _Collector:
         elif re.fullmatch(r"\w+(\.\w+)*[.:]\w+", text):  # a class, as in Lightning's class_path
             self._imports.read_module(text.replace(":", "."), self._roots, required=False)
         elif re.match(r"(~|\.\.|\w:)?[/\\]", text) and _could_be_made(path):
+            self._places.append(path)
             return self._translated(text, path)
         return text
 
+    def _is_only_result(self, key: str, path: Path) -> bool:
+        """Whether the ranks need none of what they write to here, except for a checkpoint."""
+        is_read = _name_in_code(key) in self._uses.passed
+        return not is_read or (os.path.isfile(path) and is_weights(path))
+
     def _output(self, key: str, text: str, path: Path) -> str:
         selection = self._selection
+        self._places.append(path)
         self._written.append(path if os.path.isdir(path) else path.parent)
         is_asked = any(asked.is_relative_to(path) for asked in self._asked)
         if self._is_named and (_is_output(key, [_OUTPUT]) or not is_asked):
             selection.add_output(path)
-        if is_data(path) and selection.why_not(path):
+        # The ranks of `run` get their checkpoints on demand, so the line would mislead.
+        if is_data(path) and selection.why_not(path) and not self._for_ranks:
             self._inputs[path] = None  # only to be named among what is not sent
         return self._translated(text, path) if not os.path.exists(path) or is_data(path) else text
 
     def _take_meant(self, paths: list[Path], key: str, text: str, file: Path | None) -> list[Path]:
         """Take and return those of a value's paths that it doesn't name by chance."""
-        is_place = _PLACE.search(key) is not None
+        is_place = _PLACE.search(key) is not None or _name_in_code(key) in self._uses.read
         if file is not None and not is_place and not re.search(r"\w", text):  # punctuation
             return []
+
+        top = self._selection.top
 
         def is_meant(path: Path) -> bool:
             if not self._selection.asked.isdisjoint([path, *path.parents]):
                 return True
             if file is None:
                 return path != self._root or is_place or len(key.strip("-=")) <= 1
-            if path == self._root or not (self._is_named or path.is_relative_to(self._root)):
+            if path == self._root or not (self._is_named or path.is_relative_to(top)):
                 return False
             return is_place or re.search(r"[/\\.]", text) is not None
 
         meant = list(filter(is_meant, paths))
-        if file in self._selection.read:  # the script has shown which of them it opens
+        if file in self._selection.read and not self._for_ranks:
+            # The script has shown which of them it opens.
             self._take([path for path in meant if OPENED_UNSEEN.fullmatch(path.name)])
         else:
             self._take(meant)
+            if self._for_ranks and len(meant) == 1 and not self._selection.why_not(meant[0]):
+                self._places += meant
             self._doubtful.update({} if meant else dict.fromkeys(paths))
         return meant
 
@@ -490,16 +654,18 @@ class _Collector:
         # A bare "/" or "~" may be a separator, and is never sent if it is a folder.
         if is_portable or not re.search(r"\w", text):
             return text
-        return self._selection.name_of(path) + "/" * text.endswith(("/", os.sep))
+        return self._selection.relative_name(path) + "/" * text.endswith(("/", os.sep))
 
     def _folders(self, named: Sequence[Path]) -> list[str]:
         folders = list(self._written)
+        if self._selection.top != self._root:
+            folders.append(self._root)
         # A script's own `mkdir` may fail if the folder is there.
         if self._imports.names.isdisjoint(["mkdir", "makedirs"]):
             heads = (re.match(r"(\./)?(\w[\w/-]*)/", text) for text, _ in self._imports.texts)
             for path in [*named, *(self._root / head[2] for head in heads if head)]:
                 if self._root in path.parents and os.path.isdir(path):
-                    is_output = _OUTPUT_FOLDER.fullmatch(path.name) or not glob.glob(
+                    is_output = OUTPUT_FOLDER.fullmatch(path.name) or not glob.glob(
                         "*", root_dir=path
                     )
                     folders += [path] if is_output else []
@@ -525,8 +691,12 @@ def _holds_secret(content: bytes, name: str) -> bool:
 
 
 def _is_output(key: str, patterns: Sequence[re.Pattern[str]] = (_OUTPUT, _LIKELY_OUTPUT)) -> bool:
-    name = key.strip("-+=").rpartition(".")[2].lower().replace("-", "_")
+    name = _name_in_code(key).lower()
     return any(pattern.fullmatch(name) for pattern in patterns)
+
+
+def _name_in_code(key: str) -> str:
+    return key.strip("-+=").rpartition(".")[2].replace("-", "_") or "-"
 
 
 def _could_be_made(path: Path) -> bool:

@@ -22,7 +22,7 @@ _SAVED_TOGETHER = re.compile(
 OPENED_UNSEEN = re.compile(
     rf"{_SAVED_TOGETHER.pattern}|.*\.(parquet|feather|h5|hdf5|nc|sqlite3?|gguf)|.*tokenizer.*\.json"
 )
-_SAMPLE = re.compile(
+SAMPLE = re.compile(
     r".*\.(jpe?g|png|bmp|gif|tiff?|webp|p[pg]m|dcm|nii(\.gz)?|wav|flac|mp[34]|ogg|avi|np[yz])", re.I
 )
 
@@ -58,7 +58,7 @@ def with_companions(
     for folder in own([*listed, *(folder for folder, _ in opened)]):
         _, _, names = next(os.walk(folder), ("", [], []))
         for file in (folder / name for name in sorted(names) if not name.startswith(".")):
-            is_sample = _SAMPLE.fullmatch(file.name)
+            is_sample = SAMPLE.fullmatch(file.name)
             if folder in listed:
                 is_needed = is_sample or OPENED_UNSEEN.fullmatch(file.name)
                 is_needed = is_needed or (top(file), file.suffix) in kinds
@@ -67,7 +67,7 @@ def with_companions(
             if is_needed or _SAVED_TOGETHER.fullmatch(file.name):
                 files.append(file)
     files += (path for path in named if OPENED_UNSEEN.fullmatch(path.name) and path.is_file())
-    files += own(file for file in named_in_tables(data, selection) if _SAMPLE.fullmatch(file.name))
+    files += own(file for file in named_in_tables(data, selection) if SAMPLE.fullmatch(file.name))
     return list(dict.fromkeys(files))
 
 

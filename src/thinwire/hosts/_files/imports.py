@@ -15,6 +15,7 @@ from pathlib import Path
 
 from thinwire.errors import InputError
 from thinwire.hosts._files.outputs import only_written
+from thinwire.hosts._files.uses import Uses, combined, uses_in
 from thinwire.run._notebook import read_notebook
 
 _MAX_SOURCE = 4 << 20
@@ -34,6 +35,7 @@ class Imports:
         names: the functions that those files call, and the keywords that they give.
         imported: the files that an import names. The others only lie in an imported package.
         settings: the folders of Hydra's `config_path`.
+        added: The folders that the files put on `sys.path`.
         plain: The files that set values and define no function, as a config.py does.
     """
 
@@ -44,6 +46,7 @@ class Imports:
     names: set[str] = field(default_factory=set)
     imported: set[Path] = field(default_factory=set)
     settings: list[Path] = field(default_factory=list)
+    added: dict[Path, None] = field(default_factory=dict)
     plain: set[Path] = field(default_factory=set)
     _stems: Callable[[Path], set[str]] = field(default_factory=lambda: functools.cache(_stems_in))
 
@@ -59,6 +62,10 @@ class Imports:
         if required:  # the program itself, which needs no function
             self.plain.difference_update(files)
         return bool(files)
+
+    def uses(self) -> Uses:
+        """What the files do with their strings."""
+        return combined(_cached_uses(file, _source_of(file)) for file in self.files)
 
     def _follow(self, pending: list[tuple[Path, bool]], roots: Sequence[Path]) -> None:
         while pending:
@@ -92,7 +99,12 @@ class Imports:
         folders = []
         for function, call in source.calls:
             if function.startswith("sys.path"):
-                folders += _folders_named(call, [Path.cwd(), *file.parents[:2]])[:1]
+                computed = _computed(call.args[-1], file, source.values) if call.args else None
+                if computed is not None and os.path.isdir(computed):
+                    folders.append(Path(os.path.abspath(computed)))
+                else:
+                    folders += _folders_named(call, [Path.cwd(), *file.parents[:2]])[:1]
+                self.added.update(dict.fromkeys(folders))
                 continue
             paths = [keyword for keyword in call.keywords if keyword.arg == "config_path"]
             for path in [*call.args[:1], *paths]:
@@ -105,6 +117,7 @@ class _Source:
 
     Attributes:
         calls: Those that name folders, each with its function.
+        values: What is assigned to each variable, if there are such calls.
     """
 
     def __init__(self, tree: ast.Module):
@@ -123,6 +136,10 @@ class _Source:
             self.names.update(keyword.arg for keyword in call.keywords if keyword.arg)
             if function in _NAMING_FOLDERS:
                 self.calls.append((function, call))
+        self.values: dict[str, ast.expr] = {}
+        for node in nodes if self.calls else ():
+            if type(node) is ast.Assign and type(node.targets[0]) is ast.Name:
+                self.values.setdefault(node.targets[0].id, node.value)
 
 
 def _source_of(file: Path) -> _Source:
@@ -137,6 +154,11 @@ def _source_of(file: Path) -> _Source:
 @functools.lru_cache(maxsize=4096)
 def _cached_source(file: Path, _digest: int) -> _Source:
     return _Source(_parsed(file))
+
+
+@functools.lru_cache(maxsize=4096)
+def _cached_uses(file: Path, _source: _Source) -> Uses:
+    return uses_in(_nodes_of(_parsed(file)))
 
 
 def _nodes_of(tree: ast.AST) -> list[ast.AST]:
@@ -179,6 +201,49 @@ def opening_of(script: Path, roots: Sequence[Path]) -> ast.Module:
         return isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)
 
     return ast.Module(list(itertools.takewhile(belongs, _parsed(script).body)), [])
+
+
+def _computed(node: ast.expr, file: Path, values: dict[str, ast.expr]) -> str | None:
+    """The path that an expression in a file makes of `__file__` and strings; None for any other.
+
+    >>> code = ast.parse("str(Path(__file__).resolve().parents[1] / 'lib')", mode="eval").body
+    >>> Path(_computed(code, Path("/a/b/t.py"), {})).parts[-2:]
+    ('a', 'lib')
+    """
+
+    def joined(operands: Sequence[ast.expr], levels: int = 0) -> str | None:
+        parts = [_computed(operand, file, values) for operand in operands]
+        if not parts or None in parts:
+            return None
+        return os.path.normpath(os.path.join("", *filter(None, parts), *[".."] * levels))
+
+    match node:
+        case ast.Constant(str(text)):
+            return text
+        case ast.Name("__file__"):
+            return str(file)
+        case ast.Name(name) if name in values:
+            others = {key: value for key, value in values.items() if key != name}
+            return _computed(values[name], file, others)
+        case ast.Attribute(_, "pardir"):
+            return ".."
+        case ast.Attribute(path, "parent"):
+            return joined([path], 1)
+        case ast.Subscript(ast.Attribute(path, "parents"), ast.Constant(int(index))):
+            return joined([path], min(index, 99) + 1)
+        case ast.BinOp(left, ast.Div(), right):
+            return joined([left, right])
+        case ast.BinOp(left, ast.Add(), ast.Constant(str(text))):
+            return joined([left, ast.Constant(text.lstrip("/\\"))])
+        case ast.Call(function, arguments):
+            name = _dotted(function).rpartition(".")[2]
+            if name in ("getcwd", "cwd"):
+                return os.getcwd()
+            if name in ("resolve", "absolute", "as_posix") and isinstance(function, ast.Attribute):
+                return joined([function.value])
+            if name in ("dirname", "join", "abspath", "realpath", "normpath", "Path", "str"):
+                return joined(arguments, 1 if name == "dirname" else 0)
+    return None
 
 
 def _folders_named(expression: ast.AST, bases: Sequence[Path]) -> list[Path]:

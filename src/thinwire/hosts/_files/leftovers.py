@@ -20,12 +20,13 @@ from thinwire.errors import InputError
 from thinwire.hosts._files.listing import some
 from thinwire.hosts._files.selection import MAX_FILES, Selection, is_text
 from thinwire.hosts._messages import File
-
-SET_ASIDE = ".set-aside"
+from thinwire.run._unedited._requests import SET_ASIDE
 
 _CHECKPOINT = re.compile(r"checkpoint[-_]\d+|\d+-step-\d+-[0-9a-f]+|.+\.ckpt")
 """The names of the Trainer's, Accelerate's, thinwire's and Lightning's. Each host has its own part
 of such a checkpoint, and the ranks compare them when they resume."""
+
+_MODEL = re.compile(r"(adapter_)?model(-.*)?\.safetensors|(pytorch|adapter)_model(-.*)?\.bin")
 
 ESCAPES = re.compile(r"^/|^\w:|[\\\0]|(^|/)\.\.(/|$)")
 
@@ -38,8 +39,14 @@ def digest_of(path: Path) -> str:
         return hashlib.file_digest(stream, "sha256").hexdigest()
 
 
+def _digest_of_model(checkpoint: Path) -> str:
+    """Tells a framework's checkpoint from another run's of the same name. Empty without a model."""
+    files = sorted(x for x in checkpoint.glob("*") if _MODEL.fullmatch(x.name) and x.stat().st_size)
+    return digest_of(files[0]) if files else ""
+
+
 def leftovers_in(folder: Path, sent: Sequence[File], spared: Iterable[str] = ()) -> list[File]:
-    """What a folder holds beside these files and names. Checkpoints and folders get no digest."""
+    """What a folder holds beside these files and names. A checkpoint has its model's digest."""
     return list(islice(_unsent(folder, "", {*spared, *(file.name for file in sent)}), MAX_FILES))
 
 
@@ -53,7 +60,7 @@ def _unsent(folder: Path, prefix: str, sent: set[str]) -> Iterator[File]:
             continue
         with contextlib.suppress(OSError):
             if _CHECKPOINT.fullmatch(path.name) or (path.is_dir() and not any(path.iterdir())):
-                yield File(name, 0, "")
+                yield File(name, 0, _digest_of_model(path))
             elif path.is_dir():
                 yield from _unsent(path, f"{name}/", sent)
             elif path.is_file():
@@ -100,6 +107,8 @@ def removed_here(
         with contextlib.suppress(OSError):
             if selection.is_secret(path):  # the joiner has its own version, such as one without it
                 return True
+            if file.digest and not file.size and path.is_dir():
+                return _digest_of_model(path) == file.digest
             is_alike = path.is_file() and path.stat().st_size == file.size
             return not file.digest or (is_alike and digest_of(path) == file.digest)
         return False

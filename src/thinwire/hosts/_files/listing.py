@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import posixpath
+import textwrap
 from collections.abc import Sequence
 
 from thinwire._base.printing import printable
@@ -10,6 +11,11 @@ from thinwire.hosts._messages import File
 from thinwire.units import format_size
 
 _MAX_LINES = 30
+_MAX_IN_LINE = 6
+
+_WRAPPER = textwrap.TextWrapper(
+    100, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False
+)
 
 
 def counted(number: int, noun: str) -> str:
@@ -26,23 +32,40 @@ def total(files: Sequence[File]) -> str:
     return f"{counted(len(files), 'file')}, {format_size(sum(file.size for file in files))}"
 
 
+def headed(head: str, files: Sequence[File], is_terse: bool) -> list[str]:
+    """A headline with the total, and the list. With `is_terse`, a plain project takes two lines."""
+    head = f"{head} {total(files)}:"
+    # One line has no room for a folder's files, but a file of another kind still shows.
+    for limit in (_MAX_LINES, _MAX_IN_LINE) if is_terse else ():
+        names = ", ".join(name for name, _ in _rows(files, limit, is_by_kind=True))
+        if len(lines := _WRAPPER.wrap(f"{head} {names}")) <= 1 + (limit == _MAX_IN_LINE):
+            return lines
+    return [head, *listing(files)]
+
+
 def listing(files: Sequence[File]) -> list[str]:
     """A line for each file. A long list sums up files of one kind, so that an odd one shows."""
+    rows = _rows(files, _MAX_LINES)
+    width = min(60, max((len(name) for name, _ in rows), default=0))
+    return [f"  {name:<{width}}  {size}" for name, size in rows]
+
+
+def _rows(files: Sequence[File], limit: int, is_by_kind: bool = False) -> list[tuple[str, str]]:
+    """Names and sizes. With `is_by_kind`, a row sums up only one folder's files of one ending."""
     groups = [[file] for file in files]
-    for by_folder, by_ending in ((True, True), (False, True), (True, False), (False, False)):
+    ways = ((True, True), (False, True), (True, False), (False, False))
+    for by_folder, by_ending in ways[:1] if is_by_kind else ways:
         alike: dict[tuple[str, str], list[list[File]]] = {}
         for group in groups:
             name = group[0].name
             folder = name[: name.find("/") + 1] if by_folder else ""
             alike.setdefault((folder, _ending(name) if by_ending else ""), []).append(group)
-        excess = len(groups) - _MAX_LINES
+        excess = len(groups) - limit
         groups = []
         for members in sorted(alike.values(), key=len, reverse=True):
             groups += [[file for group in members for file in group]] if excess > 0 else members
             excess -= len(members) - 1
-    rows = sorted(_row(group, files) for group in groups)
-    width = min(60, max((len(name) for name, _ in rows), default=0))
-    return [f"  {name:<{width}}  {size}" for name, size in rows]
+    return sorted(_row(group, files) for group in groups)
 
 
 def _row(group: Sequence[File], files: Sequence[File]) -> tuple[str, str]:

@@ -56,7 +56,7 @@ def named_in_code(texts: Iterable[tuple[str, Path]], selection: Selection) -> li
     by_entry: dict[str | None, list[int]] = defaultdict(list)
     for index, tail in enumerate(tails):
         by_entry[entry_for(tail)].append(index)
-    pending = [path for path in paths if path.is_relative_to(selection.root) and path.is_dir()]
+    pending = [path for path in paths if path.is_relative_to(selection.top) and path.is_dir()]
     for _ in range(_MAX_FOLDERS):
         if pending and not selection.why_not(folder := pending.pop(0)):
             indices = sorted(

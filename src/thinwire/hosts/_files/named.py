@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator, Sequence, Set
+from collections.abc import Iterable, Iterator, Sequence, Set
 from pathlib import Path
 
+from thinwire.hosts._files.checkpoints import is_checkpoint, is_weights
 from thinwire.hosts._files.imports import Imports
 from thinwire.hosts._files.mentions import named_in_code
-from thinwire.hosts._files.selection import Selection
+from thinwire.hosts._files.selection import Selection, is_output_folder
+from thinwire.hosts._files.uses import Uses
 from thinwire.run._notebook import SUFFIX, read_notebook
 from thinwire.run.program import Program
 
@@ -33,25 +35,72 @@ def named_by(command: Sequence[str], files: Set[Path]) -> list[Path]:
         return last in names or "*" in last or "?" in last
 
     texts = [(text, file) for own in _texts(command) for text, file in own if may_lead_there(text)]
-    return [path for path in _inside(texts) if path in files]
+    return [path for path in _inside(texts, Selection(Path.cwd())) if path in files]
 
 
-def state_named_by(command: Sequence[str]) -> list[Path]:
-    """The files that a script may look for before it trains: its caches and own checkpoints.
+def inputs_named(
+    imports: Imports, uses: Uses, arguments: Sequence[str], selection: Selection
+) -> tuple[list[Path], list[Path]]:
+    """The files and the folders of the project that the ranks of `run` may read.
 
-    If one host had such a file and another not, each would take its own way without an error. A
+    If one host had a cache and another not, each would take its own way without an error. A
     pattern may match anything, so it counts only for the formats in which state is saved.
     """
-    texts, guessed = _texts(command)
-    files = [path for path in _inside([*texts, *guessed]) if _STATE.fullmatch(path.name)]
-    for path in _inside([(text, file) for text, file in texts if "*" not in text]):
-        is_cache = "cache" in path.name or any(os.path.exists(path / x) for x in _SAVED_DATA_SET)
-        files += sorted(path.rglob("*")) if is_cache and path.is_dir() else [path]
-    return [path for path in files if path.is_file()]
+    texts = [(text, file) for text, file in imports.texts if uses.may_be_input(text)]
+    texts, guessed = _with_guesses(texts, imports, arguments)
+    texts += _joined(texts, arguments, selection.root)
+    # One that knows no output folder, since the script may keep its progress there.
+    anywhere = Selection(selection.root)
+    anywhere.top = selection.top
+    paths = _inside(texts, anywhere)
+    guessed += [*texts, *((text, file) for text, file in imports.texts if "*" in text)]
+    paths += [path for path in _inside(guessed, anywhere) if _STATE.fullmatch(path.name)]
+    only_read = {re.split(r"[/\\]", text)[-1] for text in uses.read - uses.written}
+
+    def is_input(file: Path) -> bool:
+        # Weights may be the last run's result. A joiner gets those that its script opens.
+        if not is_weights(file) or file.name in only_read:
+            return True
+        is_saved = file.parent == selection.root or file.name in uses.written
+        return not (is_saved or is_checkpoint(file) or is_checkpoint(file.parent))
+
+    files = [path for path in paths if path.is_file() and is_input(path)]
+    code = {folder for file in imports.files for folder in file.parents}
+    folders = []
+    for folder in (path for path in paths if path.is_dir() and path not in code):
+        if "cache" in folder.name or any(os.path.exists(folder / x) for x in _SAVED_DATA_SET):
+            files += filter(Path.is_file, sorted(folder.rglob("*")))
+        elif not _is_output(folder, uses):
+            folders.append(folder)
+    return files, folders
+
+
+def _is_output(folder: Path, uses: Uses) -> bool:
+    is_model = (folder / "config.json").exists() and any(map(is_weights, folder.iterdir()))
+    if is_model and uses.writes_to(folder):
+        return True
+    return is_output_folder(folder) or is_checkpoint(folder)
+
+
+def labels_beside(paths: Iterable[Path]) -> list[Path]:
+    """YOLO's settings name the folders of images, and it finds their labels by this rule."""
+    labels = (re.sub(r"(.*)/images(/|$)", r"\1/labels\2", path.as_posix()) for path in paths)
+    return [Path(name) for name in labels if "/labels" in name and os.path.isdir(name)]
+
+
+def _joined(texts: Sequence[_Text], arguments: Sequence[str], root: Path) -> list[_Text]:
+    """The names in the working folder that two strings make, as in f"data_{language}"."""
+    words = {text.removeprefix("./").partition("/")[0] for text, _ in texts}
+    words.update(word.rpartition("=")[2] for word in arguments)
+    names = []
+    for name in os.listdir(root):
+        for at in range(2, len(name) - 1):
+            if name[:at] in words and (name[at:] in words or name[at:].isdecimal()):
+                names.append((name, root / "arguments"))
+    return names
 
 
 def _texts(command: Sequence[str]) -> tuple[list[_Text], list[_Text]]:
-    """The strings as they are written, and the names that the code may make of them."""
     root = Path.cwd()
     imports = Imports()
     program = Program.of(command)
@@ -60,10 +109,16 @@ def _texts(command: Sequence[str]) -> tuple[list[_Text], list[_Text]]:
     for word in command:
         if word.endswith((".py", ".ipynb")) and os.path.isfile(script := root / word):
             imports.read(script, [script.parent, root])
+    return _with_guesses(list(imports.texts), imports, program.arguments)
+
+
+def _with_guesses(
+    texts: list[_Text], imports: Imports, arguments: Sequence[str]
+) -> tuple[list[_Text], list[_Text]]:
+    """The strings as they are written, and the names that the code may make of them."""
     # An argument may give the folder, and the code the file's name.
-    values = [word.rpartition("=")[2] for word in program.arguments]
-    folders = [(value, root / "arguments") for value in values if os.path.isdir(value)]
-    texts = [*imports.texts, *folders]
+    values = [word.rpartition("=")[2] for word in arguments]
+    texts = [*texts, *((x, Path.cwd() / "arguments") for x in values if os.path.isdir(x))]
     stems = [x for x in (*values, *(text for text, _ in texts)) if re.fullmatch(r"[\w-]{1,60}", x)]
     patterns = {pattern: file for file in imports.files for pattern in _patterns(file)}
     guessed: list[_Text] = []
@@ -89,6 +144,5 @@ def _patterns(file: Path) -> Iterator[str]:
                 yield pattern
 
 
-def _inside(texts: Sequence[_Text]) -> list[Path]:
-    selection = Selection(Path.cwd())
-    return [path for path in named_in_code(texts, selection) if path.is_relative_to(selection.root)]
+def _inside(texts: Sequence[_Text], selection: Selection) -> list[Path]:
+    return [path for path in named_in_code(texts, selection) if selection.top in path.parents]

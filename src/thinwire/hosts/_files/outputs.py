@@ -22,13 +22,13 @@ def only_written(nodes: Sequence[ast.AST]) -> set[str]:
     ['a.pt', 'log', 'w']
     """
     calls = [node for node in nodes if type(node) is ast.Call]
-    written = {node for call in calls if _writes(call) for node in _operands(call)}
+    written = {node for call in calls if writes(call) for node in _operands(call)}
     if not written:
         return set()
-    shown = {x for call in calls if _name_of(call.func) in _ONLY_SHOWS for x in _operands(call)}
+    shown = {x for call in calls if name_of(call.func) in _ONLY_SHOWS for x in _operands(call)}
     uses = [x for x in nodes if isinstance(x, ast.Name | ast.Attribute) and type(x.ctx) is ast.Load]
-    outputs = {_name_of(use) for use in uses if use in written}
-    outputs -= {_name_of(use) for use in uses if use not in written and use not in shown}
+    outputs = {name_of(use) for use in uses if use in written}
+    outputs -= {name_of(use) for use in uses if use not in written and use not in shown}
     for name, value in _bindings(nodes):
         if name in outputs:
             written.update(_operands(value))
@@ -37,8 +37,9 @@ def only_written(nodes: Sequence[ast.AST]) -> set[str]:
     return {str(text.value) for text in texts if text in written and text.value not in others}
 
 
-def _writes(call: ast.Call) -> bool:
-    function = _name_of(call.func)
+def writes(call: ast.Call) -> bool:
+    """Whether a call writes a file."""
+    function = name_of(call.func)
     if function != "open":
         return _WRITER.fullmatch(function) is not None
     arguments = [*call.args, *(keyword.value for keyword in call.keywords)]
@@ -50,7 +51,7 @@ def _operands(node: ast.AST) -> Iterator[ast.AST]:
     """An expression's parts, without those of calls that do more than to build a path."""
     yield node
     for child in ast.iter_child_nodes(node):
-        if type(child) is not ast.Call or _name_of(child.func) in ("Path", "join", "str"):
+        if type(child) is not ast.Call or name_of(child.func) in ("Path", "join", "str"):
             yield from _operands(child)
 
 
@@ -59,13 +60,13 @@ def _bindings(nodes: Sequence[ast.AST]) -> Iterator[tuple[str, ast.AST]]:
     for node in nodes:
         match node:
             case ast.Assign([target], value) | ast.AnnAssign(target, _, ast.expr() as value):
-                if type(value) is not ast.Call or _name_of(value.func) in ("Path", "join"):
-                    yield _name_of(target), value
+                if type(value) is not ast.Call or name_of(value.func) in ("Path", "join"):
+                    yield name_of(target), value
             case ast.Call(ast.Attribute(attr="add_argument"), [*_, ast.Constant(str(flag))]):
                 defaults = [keyword.value for keyword in node.keywords if keyword.arg == "default"]
                 yield from ((flag.lstrip("-").replace("-", "_"), value) for value in defaults)
 
 
-def _name_of(expression: ast.AST) -> str:
+def name_of(expression: ast.AST) -> str:
     """The last name in `out` or in `args.out`."""
     return getattr(expression, "id", None) or getattr(expression, "attr", "")

@@ -18,6 +18,7 @@ from typing import BinaryIO
 import msgspec
 
 from thinwire._base.files import write_whole
+from thinwire._base.observing import explain
 from thinwire._base.printing import printable
 from thinwire._base.system import kind
 from thinwire._base.system.files import claim, replace
@@ -26,16 +27,14 @@ from thinwire._base.system.shell import command_line
 from thinwire.errors import InputError
 from thinwire.hosts._channel import Channel, EndedError, transferring
 from thinwire.hosts._files.leftovers import ESCAPES, digest_of
-from thinwire.hosts._files.listing import listing, some, total
+from thinwire.hosts._files.listing import headed, listing, some, total
 from thinwire.hosts._files.packages import compare_packages
 from thinwire.hosts._files.selection import MAX_BYTES, MAX_FILES
 from thinwire.hosts._files.sending import host_name
 from thinwire.hosts._messages import File, Hello, Offer, Wanted
 from thinwire.hosts._version import code_version
+from thinwire.run._unedited._requests import RECEIVED
 from thinwire.units import format_size
-
-_RECEIVED = ".thinwire-received.json"
-"""Marks a folder as a joiner's own, and lists the files that were sent into it."""
 
 _LOCK = ".thinwire-lock"
 
@@ -170,7 +169,13 @@ class Receiver:
         if not is_told and (advice := self.advice_on_withheld(channel.peer)):
             self._say(advice)
         if not in_use and (present := len(offer.files) - len(lacking)):
-            self._say(f"{present:,} of {len(offer.files):,} files were already here")
+            say = explain if offer.for_ranks else self._say
+            say(f"{present:,} of {len(offer.files):,} files were already here")
+
+    @property
+    def working_folder(self) -> Path:
+        """Where the script runs. That lies inside `folder` if it imports from a folder above it."""
+        return self.folder / (self.offer.working_folder if self.offer else "")
 
     def _begin_training(self, number: int) -> None:
         """It has a command of its own, and perhaps another folder."""
@@ -215,7 +220,7 @@ class Receiver:
         self.folder = store.path
         command = printable(command_line(self.words), lines=False)
         if offer.files:
-            self._say("\n".join([f"{first} sends {total(offer.files)}:", *listing(offer.files)]))
+            self._say("\n".join(headed(f"{first} sends", offer.files, offer.for_ranks)))
         if offer.is_early:
             self._say("Further files follow if the script reads them before it trains.")
         self._say(
@@ -257,9 +262,10 @@ def _check_offer(offer: Offer, first: str) -> None:
             f"{first} offers {total(offer.files)}, and the limits are {MAX_FILES:,} files and "
             f"{format_size(MAX_BYTES)}; nothing was written"
         )
+    inner_folders = [*offer.import_folders, offer.working_folder or "."]
     problems = {
         name: "it is not a plain relative path"
-        for name in (*names, *offer.folders, *(x for x in offer.import_folders if x != "."))
+        for name in (*names, *offer.folders, *(x for x in inner_folders if x != "."))
         if not _is_safe(name)
     }
     # These may be hidden, since nothing is written there.
@@ -303,7 +309,7 @@ class _Folder:
         self.path = path
         self._lock: BinaryIO | None = None
         is_free = not os.path.lexists(path) or (path.is_dir() and {*os.listdir(path)} <= {_LOCK})
-        if not is_free and not (path / _RECEIVED).is_file():
+        if not is_free and not (path / RECEIVED).is_file():
             raise InputError(f"{path} is not thinwire's folder; move it, or join elsewhere")
 
     def claim(self) -> bool:
@@ -317,7 +323,7 @@ class _Folder:
 
     def prepare(self, offer: Offer, in_use: set[File]) -> list[int]:
         """Remove what an earlier run sent and this one doesn't. Returns the lacking positions."""
-        (self.path / _RECEIVED).touch()
+        (self.path / RECEIVED).touch()
         files = offer.files
         names = [file.name for file in files]
         if offer.is_early:  # the next offer may name them, and they may be large
@@ -327,7 +333,7 @@ class _Folder:
                 stale.unlink()
                 with contextlib.suppress(OSError):
                     os.removedirs(stale.parent)  # an empty folder would be a class without images
-        write_whole(self.path / _RECEIVED, msgspec.json.encode(names))
+        write_whole(self.path / RECEIVED, msgspec.json.encode(names))
         lacking = [
             index for index, file in enumerate(files) if not (file in in_use or self._has(file))
         ]
@@ -390,5 +396,5 @@ class _Folder:
 
     def received_before(self) -> set[str]:
         with contextlib.suppress(OSError, msgspec.DecodeError):
-            return msgspec.json.decode((self.path / _RECEIVED).read_bytes(), type=set[str])
+            return msgspec.json.decode((self.path / RECEIVED).read_bytes(), type=set[str])
         return set()

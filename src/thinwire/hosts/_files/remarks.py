@@ -6,6 +6,7 @@ import itertools
 import os
 from collections.abc import Iterable, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from thinwire.hosts._files.listing import some
 from thinwire.hosts._files.mentions import named_in_tables
@@ -18,15 +19,23 @@ _FIXED_PATH = "outside the working folder; a joiner that reads it needs its own 
 """`--send` would put it in another place, and paths in code and tables are not rewritten."""
 
 
-def remarks_on(selection: Selection, named: Sequence[Path], doubtful: Iterable[Path]) -> list[str]:
-    """A line for each reason.
+class Remarks(NamedTuple):
+    """A line for each reason, and the paths that a script may fail without, as in `Bundle`."""
+
+    lines: list[str]
+    unsent: list[str]
+    outside: list[str]
+
+
+def remarks_on(selection: Selection, named: Sequence[Path], doubtful: Iterable[Path]) -> Remarks:
+    """What stays here, and why.
 
     Args:
         selection: complete.
         named: the paths that strings in the code name.
         doubtful: the paths that a setting may name by chance.
     """
-    known = set(selection.files.values())
+    known = {*selection.files.values(), *selection.deferred}
     by_reason: dict[str, list[Path]] = {}
     for path, reason in selection.left_out.items():
         if path not in known:
@@ -39,7 +48,7 @@ def remarks_on(selection: Selection, named: Sequence[Path], doubtful: Iterable[P
         "named in a table or list": named_in_tables(selection.files.values(), selection),
         _IN_SETTING: doubtful,
     }
-    homes = {selection.root, *(file.parent for file in known if file.suffix == ".py")}
+    homes = {selection.top, *(file.parent for file in known if file.suffix == ".py")}
     for reason, paths in hints.items():
         for path in _summed_up([path for path in paths if path not in known], selection.root):
             if path not in known and selection.send_adds(path) and _may_be_missed(path, known):
@@ -52,12 +61,16 @@ def remarks_on(selection: Selection, named: Sequence[Path], doubtful: Iterable[P
         behind = [path for path in by_reason[LINK] if not path.is_symlink()]
         by_reason[LINK] = links + _summed_up(behind, selection.root)
     lines: dict[str, list[str]] = {}
+    unsent = []
     for reason, paths in by_reason.items():
         for path in paths:
             helps = reason != _FIXED_PATH and selection.send_adds(path)
             remedy = "; --send adds it" if helps else ""
             lines.setdefault(reason + remedy, []).append(selection.shown(path))
-    return [f"not sent ({reason}): {some(names, _MAX_NAMES)}" for reason, names in lines.items()]
+            if helps and "output" not in reason:
+                unsent.append(selection.shown(path))
+    texts = [f"not sent ({reason}): {some(names, _MAX_NAMES)}" for reason, names in lines.items()]
+    return Remarks(texts, unsent, list(map(selection.shown, by_reason.get(_FIXED_PATH, []))))
 
 
 def may_read_more(selection: Selection, named: Iterable[Path]) -> bool:

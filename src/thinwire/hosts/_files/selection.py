@@ -5,16 +5,22 @@ from __future__ import annotations
 import functools
 import glob
 import os
+import posixpath
 import re
 import stat
 from pathlib import Path
 
 from thinwire._base.secrets import KEY_FOLDERS, is_key_file
 from thinwire.errors import InputError
+from thinwire.hosts._files.checkpoints import is_checkpoint
+from thinwire.run._unedited._requests import WEIGHTS
 from thinwire.units import format_size
 
 MAX_FILES = 200_000
 MAX_BYTES = 50 * 10**9
+
+_MAX_CHECKPOINTS = 500
+"""More files in one folder are samples, whatever their names are."""
 
 _ELSEWHERE = "elsewhere"
 """The joiner's folder for what lies outside the first host's working folder."""
@@ -26,6 +32,7 @@ LINK = "a link that leads outside"
 _OUTPUT = "the run's output"
 _KEY = "a key or token"
 _TRACKERS = ("wandb", "mlruns")
+OUTPUT_FOLDER = re.compile(r"out|(output|result|log|checkpoint|ckpt|save|sample|plot|figure)s?")
 _GENERATED = ("__pycache__", "node_modules")
 
 
@@ -34,8 +41,14 @@ class Selection:
 
     Args:
         root: the working folder.
+        working_folder: Its path below `top`.
 
     Attributes:
+        top: The folder that a joiner's folder stands for. It lies above `root` only if the ranks of
+            `run` import from there.
+        leaves_checkpoints: Whether a folder with several checkpoints goes without them.
+        saved_to: The folders that the program writes into, which go without a single one too.
+        deferred: The checkpoints that were left out of such folders.
         files: each file, by the joiner's name for it.
         left_out: what was asked for or met in a folder and is not sent, each with the reason.
         size: the bytes of all files.
@@ -46,8 +59,12 @@ class Selection:
         program: the run's code and settings, which are sent even if they hold a token.
     """
 
-    def __init__(self, root: Path):
+    def __init__(self, root: Path, working_folder: str = ""):
         self.root = root
+        self.top = [root, *root.parents][len(Path(working_folder).parts)]
+        self.leaves_checkpoints = False
+        self.saved_to: set[Path] = set()
+        self.deferred: set[Path] = set()
         self.files: dict[str, Path] = {}
         self.left_out: dict[Path, str] = {}
         self.outputs: list[Path] = []
@@ -92,28 +109,36 @@ class Selection:
 
     def name_of(self, path: Path) -> str:
         """The joiner's name for a path. What lies in one folder here lies in one folder there."""
-        if path.is_relative_to(self.root):
-            return path.relative_to(self.root).as_posix()
+        if path.is_relative_to(self.top):
+            return path.relative_to(self.top).as_posix()
         # Counted from the nearest folder that holds both, to keep names short.
-        shared = next((folder for folder in self.root.parents if path.is_relative_to(folder)), None)
+        shared = next((folder for folder in self.top.parents if path.is_relative_to(folder)), None)
         if shared is None:  # another drive
             name = Path(_ELSEWHERE, re.sub(r"\W", "", path.drive), *path.parts[1:])
         else:
-            levels = len(self.root.parts) - len(shared.parts)
+            levels = len(self.top.parts) - len(shared.parts)
             name = Path(_ELSEWHERE, f"up{levels}", path.relative_to(shared))
         return name.as_posix().replace(f"/{_DOT}", f"/{_DOT}{_DOT}").replace("/.", f"/{_DOT}")
 
+    def relative_name(self, path: Path) -> str:
+        """The path by which a joiner's script finds a path from its working folder."""
+        if self.top == self.root:
+            return self.name_of(path)
+        return posixpath.relpath(f"/{self.name_of(path)}", f"/{self.name_of(self.root)}")
+
     def shown(self, path: Path) -> str:
         """A path as the user would give it to `--send`."""
-        return str(path.relative_to(self.root) if path.is_relative_to(self.root) else path)
+        return os.path.relpath(path, self.root) if path.is_relative_to(self.top) else str(path)
 
     def path_of(self, name: str) -> Path:
         """The path here that has this name on the joiner."""
         if outside := re.fullmatch(rf"{_ELSEWHERE}/(?:up(\d\d?)|([A-Za-z]))/(.*)", name):
             levels, drive, name = outside.groups()
             name = re.sub(rf"(?<![^/]){_DOT}({_DOT})?", lambda match: match[1] or ".", name)
-            return Path(f"{drive}:/", name) if drive else self.absolute("../" * int(levels) + name)
-        return self.root / name
+            if drive:
+                return Path(f"{drive}:/", name)
+            return self.absolute("../" * int(levels) + name, self.top)
+        return self.top / name
 
     def add(self, path: Path) -> str:
         """Take a file, or a folder with all in it. Returns why not, or nothing.
@@ -225,9 +250,12 @@ class Selection:
             return
         prefix = f"{self.name_of(folder)}/".removeprefix("./")
         outputs = {output.name for output in self.outputs if output.parent == real}
-        for entry in sorted(os.scandir(folder), key=lambda entry: entry.name):
+        entries = sorted(os.scandir(folder), key=lambda entry: entry.name)
+        checkpoints = self._checkpoints_among(entries, folder)
+        self.deferred.update(folder / name for name in checkpoints)
+        for entry in entries:
             name, path = entry.name, folder / entry.name
-            if name in _GENERATED:
+            if name in _GENERATED or name in checkpoints:
                 continue
             if name not in outputs and self._is_plain(path, entry.stat(follow_symlinks=False)):
                 self._add_file(prefix + name, path)
@@ -239,6 +267,17 @@ class Selection:
                 self._add_folder(path, bounds, (*above, real))
             else:
                 self._add_file(prefix + name, path)
+
+    def _checkpoints_among(self, entries: list[os.DirEntry[str]], folder: Path) -> set[str]:
+        """A joiner's script gets the one that it opens; see `on_demand.py`."""
+        if not self.leaves_checkpoints or not self.asked.isdisjoint([folder, *folder.parents]):
+            return set()
+        is_saved_to = not self.saved_to.isdisjoint([folder, *folder.parents])
+        if not is_saved_to and is_checkpoint(folder):  # the command names this very one
+            return set()
+        candidates = (x for x in entries if x.is_dir() or WEIGHTS.search(x.name))
+        names = {entry.name for entry in candidates if is_checkpoint(Path(entry))}
+        return names if is_saved_to or 1 < len(names) <= _MAX_CHECKPOINTS else set()
 
     def _add_file(self, name: str, path: Path) -> None:
         if name not in self.files:
@@ -269,6 +308,13 @@ def is_written_by_training(folder: Path) -> bool:
     if folder.name in _TRACKERS:
         return True
     return folder.is_dir() and any(any(folder.glob(mark)) for mark in marks)
+
+
+def is_output_folder(folder: Path) -> bool:
+    """Whether a folder has the name or the content of a training's output."""
+    if folder.name in ("runs", "lightning_logs") or is_written_by_training(folder):
+        return True
+    return folder.name != "samples" and OUTPUT_FOLDER.fullmatch(folder.name) is not None
 
 
 def _is_earlier_output(path: Path) -> bool:

@@ -10,16 +10,20 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+from thinwire._base.observing import explain
 from thinwire._base.printing import printable
 from thinwire._base.system.names import unstorable
 from thinwire.hosts._channel import PIECE, Channel, EndedError, transferring
 from thinwire.hosts._files.bundle import Bundle
-from thinwire.hosts._files.listing import listing, total
+from thinwire.hosts._files.listing import headed, total
 from thinwire.hosts._messages import Alive, File, Hello, Offer, Wanted
 from thinwire.hosts._version import describe_mismatch
 
 ANSWER = 3600.0
 """Seconds that a joiner has to read the list, to answer, and to look at what it already has."""
+
+_WORTH_A_LINE = 5 * 10**6
+"""Bytes that take a few seconds on a slow link."""
 
 
 def host_name(given: str | None = None) -> str:
@@ -30,8 +34,18 @@ def host_name(given: str | None = None) -> str:
 
 def announcement(bundle: Bundle, who: str) -> list[str]:
     """The lines that tell the first host's user what leaves this machine."""
-    head = f"{who} gets {total(bundle.files)}:"
-    return [*([head, *listing(bundle.files)] if bundle.files else []), *bundle.remarks]
+    lines = headed(f"{who} gets", bundle.files, bundle.for_ranks) if bundle.files else []
+    return [*lines, *bundle.remarks]
+
+
+def tell_of_transfer(
+    text: str, size: int, say: Callable[[str], None], is_terse: bool = True
+) -> None:
+    """With `is_terse`, only a transfer that the user may have to wait for is printed."""
+    if is_terse and size < _WORTH_A_LINE:
+        explain(text)
+    else:
+        say(text)
 
 
 def greet(channel: Channel, own: str, version: str) -> Hello:
@@ -85,6 +99,8 @@ def hand_out(
         withheld=[] if hello.has_script else bundle.withheld,
         folders=[] if hello.has_script else bundle.folders,
         import_folders=[] if hello.has_script else bundle.import_folders,
+        working_folder="" if hello.has_script else bundle.working_folder,
+        for_ranks=bundle.for_ranks,
         is_early=bundle.is_early,
         training=training,
     )
@@ -97,7 +113,9 @@ def hand_out(
     if any(index >= len(files) for index in wanted.files):
         raise EndedError(f"{channel.peer} asks for a file that was not offered")
     if wanted.files:
-        say(f"sending {total([files[index] for index in wanted.files])} to {channel.peer}")
+        lacking = [files[index] for index in wanted.files]
+        size = sum(file.size for file in lacking)
+        tell_of_transfer(f"sending {total(lacking)} to {channel.peer}", size, say, bundle.for_ranks)
     with transferring():
         for index in wanted.files:
             _send_file(channel, files[index], bundle.sources[index], wanted.begun.get(index, 0))

@@ -1,0 +1,78 @@
+"""Which files and folders look like a training's saved state."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from collections import deque
+from collections.abc import Callable
+from pathlib import Path
+
+from thinwire.run._unedited._requests import CHECKPOINT_NAME, WEIGHTS
+
+_MAX_ENTRIES = 2000
+"""Entries that are looked at below one folder. A data set may have millions."""
+
+_NUMBERED = re.compile(r"(.*(checkpoint|ckpt|epoch|step|iter|version).*)?\d.*", re.I)
+
+_MAX_FILES = 20
+"""Files that are looked at in a folder which may be one checkpoint."""
+
+_KEY_OF_STATE = re.compile(rb"param_groups|state_dict|[.\0\"](weight|bias)")
+_HEAD = 4096
+"""The formats of torch and safetensors begin with their keys."""
+
+
+def is_weights(file: Path) -> bool:
+    """Whether a file's name is that of saved weights. Two of the endings mostly mean data."""
+    if file.suffix in (".bin", ".pkl"):
+        return CHECKPOINT_NAME.search(file.name) is not None
+    return WEIGHTS.search(file.name) is not None
+
+
+def is_checkpoint(path: Path) -> bool:
+    """Whether a file or folder seems to be one checkpoint, and no sample or pretrained model."""
+    if os.path.isdir(path):
+        names = _names_in(path)
+        if any(re.match(r"(optimizer|trainer_state|random_states)\b", name) for name in names):
+            return any(map(WEIGHTS.search, names))
+        is_numbered = _NUMBERED.fullmatch(path.name) is not None
+        return is_numbered and any(_is_state(path / name) for name in names[:_MAX_FILES])
+    if not _is_state(path):
+        return False
+    # The shards of a pretrained model belong together, and libraries open them in native code.
+    return not (path.suffix in (".safetensors", ".bin") and (path.parent / "config.json").exists())
+
+
+def _is_state(file: Path) -> bool:
+    if not WEIGHTS.search(file.name):
+        return False
+    if CHECKPOINT_NAME.search(file.name) or file.suffix == ".ckpt":
+        return True
+    with contextlib.suppress(OSError), file.open("rb") as stream:
+        return _KEY_OF_STATE.search(stream.read(_HEAD)) is not None
+    return False
+
+
+def holds(folder: Path, is_wanted: Callable[[Path], bool]) -> bool | None:
+    """Whether a wanted file of weights lies below a folder. None if the folder is too large."""
+    pending = deque([folder])
+    count = 0
+    while pending:
+        try:
+            with os.scandir(pending.popleft()) as entries:
+                for entry in entries:
+                    if (count := count + 1) > _MAX_ENTRIES:
+                        return None
+                    if WEIGHTS.search(entry.name) and is_wanted(Path(entry)):
+                        return True
+                    if not entry.name.startswith(".") and entry.is_dir(follow_symlinks=False):
+                        pending.append(Path(entry))
+        except OSError:
+            continue
+    return False
+
+
+def _names_in(folder: Path) -> list[str]:
+    return next(os.walk(folder), ("", [], []))[2]

@@ -1,0 +1,143 @@
+"""What the ranks of `run --hosts` get before their start, where no script has read anything yet."""
+
+import pytest
+
+from thinwire.hosts._files import bundle as _bundle
+from thinwire.hosts._files.bundle import make_bundle
+from thinwire.hosts._files.sending import announcement
+
+STATE = b"PK\0\0\0state_dict"
+CLIPS = {"clips/a/1.wav": "", "clips/b/2.wav": ""}
+OTHERS = {"letters/ann.txt": "", "notes.txt": ""}
+
+
+def for_ranks(*arguments, **options):
+    return make_bundle(["t.py", *arguments], for_ranks=True, **options)
+
+
+def data_of(bundle):
+    return {file.name for file in bundle.files} - {"t.py", "c.yaml", "index.csv"}
+
+
+@pytest.mark.parametrize(
+    ("code", "further"),
+    [
+        ("Path('clips').glob('*/*.wav')", {}),
+        ("Path('clips').rglob('*.txt')", {}),
+        ("glob.glob('*/*/*.wav')", {}),
+        ("ImageFolder(Path(__file__).parent / 'clips')", {}),
+        ("p.add_argument('--data', default='./clips'); load(args.data)", {}),
+        ("def load(root='clips'): return os.listdir(root)", {}),
+        ("os.makedirs('clips', exist_ok=True); Clips('clips')", {}),
+        ("glob(f'clips/{name}/*')", {}),
+        ("kind = 'ips'; os.listdir(f'cl{kind}')", {}),
+        ("p.add_argument('--config', default='c.yaml')", {"c.yaml": "data_dir: clips"}),
+        ("os.listdir(safe_load(open('c.yaml'))['songs'])", {"c.yaml": "songs: clips"}),
+        ("read_csv('index.csv')", {"index.csv": "clips/a/1.wav,0\nclips/b/2.wav,notes.txt"}),
+    ],
+)
+def test_the_data_that_the_code_leads_to_is_sent(project, code, further):
+    project({"t.py": code, **CLIPS, **OTHERS, **further})
+    assert data_of(for_ranks()) == set(CLIPS)
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "net(batch['letters']); print('notes.txt')",
+        "if task == 'letters': run({'letters': 1})",
+        "p.add_argument('letters', help='notes.txt')",
+        "os.makedirs('letters'); open(os.path.join('letters', 'ann.txt'), 'w')",
+    ],
+)
+def test_a_word_that_is_no_input_sends_nothing_and_is_not_advised(project, code):
+    project({"t.py": code, **OTHERS})
+    bundle = for_ranks()
+    assert (data_of(bundle), bundle.remarks, bundle.unsent) == (set(), [], [])
+
+
+def test_yolos_labels_go_with_its_images(project):
+    files = {"set/images/train/1.jpg": "", "set/labels/train/1.txt": ""}
+    project({"t.py": "train(data='c.yaml')", "c.yaml": "train: set/images/train", **files})
+    assert data_of(for_ranks()) == set(files)
+
+
+def test_a_named_folder_keeps_its_secrets_and_the_limits(project, monkeypatch):
+    project({"t.py": "Clips('clips')", **CLIPS, "clips/kaggle.json": "{}", "clips/.env": ""})
+    bundle = for_ranks()
+    assert (data_of(bundle), bundle.unsent) == (set(CLIPS), ["clips/kaggle.json"])
+    assert for_ranks(files=False).files == []
+    monkeypatch.setattr(_bundle, "_MAX_GUESSED_FILES", 3)
+    bundle = for_ranks()
+    assert (data_of(bundle), bundle.unsent) == (set(), ["clips"])
+    assert data_of(for_ranks(send=["clips"])) == set(CLIPS)
+
+
+@pytest.mark.parametrize(
+    ("code", "arguments"),
+    [
+        ("torch.save(net.state_dict(), 'model.pt')", ""),
+        ("path = Path('.') / 'model.pt'; torch.save(net, path); print(getsize(path))", ""),
+        ("export(net, 'model.pt'); torch.load(args.data)", ""),
+        ("torch.save(net, 'model.pt'); barrier(); torch.load('model.pt')", ""),
+        ("torch.save(net, args.keep)", "--keep model.pt"),
+        ("torch.save(net, cfg['model_path'])", "c.yaml"),
+        ("logging.basicConfig(filename='train.log')", ""),
+        ("open(args.file, 'w')", "--file train.log"),
+    ],
+)
+def test_an_earlier_runs_result_is_not_sent(project, code, arguments):
+    project({"t.py": code, "model.pt": STATE, "train.log": "", "c.yaml": "model_path: model.pt"})
+    bundle = for_ranks(*arguments.split())
+    assert (data_of(bundle), bundle.remarks) == (set(), [])
+
+
+@pytest.mark.parametrize(
+    ("code", "arguments"),
+    [
+        ("max(glob('trial/*.pth'))", ""),
+        ("torch.load(f'trial/e{number}.pth')", ""),
+        ("os.listdir('trial')", ""),
+        ("os.listdir(args.run)", "--run trial"),
+        ("os.listdir(args.output_dir)", "--output_dir trial"),
+    ],
+)
+def test_old_checkpoints_are_not_sent_ahead(project, code, arguments):
+    names = ["trial/e1.pth", "trial/e2.pth", "trial/3/a.pt"]
+    project({"t.py": code, **dict.fromkeys(names, STATE)})
+    bundle = for_ranks(*arguments.split())
+    assert (data_of(bundle), bundle.remarks) == (set(), [])
+    assert data_of(for_ranks(send=["trial"])) == set(names)
+
+
+def test_tensors_that_are_only_read_are_sent(project):
+    files = {"teacher.pt": STATE, "shards/0.pt": "", "shards/1.pt": ""}
+    project({"t.py": "torch.jit.load('teacher.pt'); glob('shards/*.pt')", **files})
+    assert data_of(for_ranks()) == set(files)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "sys.path.append('..')",
+        "sys.path.append(os.path.abspath(os.path.join(os.path.dirname(__file__), '..')))",
+        "sys.path.insert(0, dirname(dirname(abspath(__file__))))",
+        "ROOT = Path(__file__).resolve().parents[1]; sys.path.insert(0, str(ROOT))",
+        "PYTHONPATH",
+    ],
+)
+def test_a_project_above_the_working_folder_keeps_its_layout(project, monkeypatch, line):
+    code = f"{line}\nfrom model.net import Net\nopen('../data/a.txt')"
+    names = ["data/a.txt", "data/b.txt", "model/net.py", "trainer/t.py"]
+    folder = project({**dict.fromkeys(names, ""), "trainer/t.py": code, **OTHERS})
+    monkeypatch.chdir(folder / "trainer")
+    monkeypatch.setenv("PYTHONPATH", ".." * (line == "PYTHONPATH"))
+    bundle = for_ranks(str(folder / "data/b.txt"))
+    assert [file.name for file in bundle.files] == names
+    assert (bundle.working_folder, bundle.command) == ("trainer", ["t.py", "../data/b.txt"])
+    assert ("." in bundle.import_folders) == (line == "PYTHONPATH")
+
+
+def test_a_plain_project_is_listed_in_a_line_that_shows_an_odd_file(project):
+    project({"t.py": "Clips('c')", **{f"c/{n}.wav": "" for n in range(99)}, "c/diary.txt": ""})
+    assert announcement(for_ranks(), "b") == ["b gets 101 files, 10 B: c/*.wav, c/diary.txt, t.py"]
