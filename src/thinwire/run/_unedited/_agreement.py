@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
@@ -21,6 +21,7 @@ from thinwire.loop.interface import (
     UnequalDataWarning,
     warn_of_unequal,
 )
+from thinwire.run._unedited._resuming import Load
 from thinwire.run._unedited._samples import (
     Row,
     common_rows,
@@ -122,6 +123,7 @@ class Facts(msgspec.Struct, kw_only=True):
         length: The number of samples in the data set.
         numbers: The number of each named class or token.
         own_data: Whether the user has said that the data differ on purpose.
+        loads: The files of tensors that the script has loaded.
     """
 
     division: Division
@@ -132,10 +134,17 @@ class Facts(msgspec.Struct, kw_only=True):
     numbers: dict[str, int] = {}
     rows: list[Row] = []
     own_data: bool = False
+    loads: list[Load] = []
 
 
 def compare_ranks(
-    share: Share, source: Source, config: Any, schedule: Schedule | None, speaks: bool
+    share: Share,
+    source: Source,
+    config: Any,
+    schedule: Schedule | None,
+    speaks: bool,
+    loads: Sequence[Load] = (),
+    advice: str = "",
 ) -> list[Facts]:
     """Compare all ranks with rank 0, and warn of what may be meant. All ranks call. Blocks.
 
@@ -145,6 +154,8 @@ def compare_ranks(
         config: The model's configuration, if it has one.
         schedule: What a framework's trainer has told.
         speaks: Whether this rank gives the warnings.
+        loads: As in `Facts`.
+        advice: What joiners lack, if anything. That is the likeliest cause of different data.
 
     Returns:
         The facts of all ranks, or none if a rank hasn't come.
@@ -152,7 +163,9 @@ def compare_ranks(
     Raises:
         InputError: The labels or the partition are proven to differ.
     """
-    own = msgspec.json.encode(_facts_of(source, config, schedule))
+    facts = _facts_of(source, config, schedule)
+    facts.loads = list(loads)
+    own = msgspec.json.encode(facts)
     ranks = [msgspec.json.decode(value, type=Facts) for value in share("facts", own)]
     if not ranks or any(facts.own_data for facts in ranks):
         return ranks
@@ -170,7 +183,7 @@ def compare_ranks(
                 f"draws batches. If the hosts' data differ on purpose, set {OWN_DATA}=1"
             )
     if speaks:
-        _warn(ranks)
+        _warn(ranks, advice)
     return ranks
 
 
@@ -239,7 +252,7 @@ def _other_partition(first: Facts, other: Facts, rank: int) -> str:
     return ""
 
 
-def _warn(ranks: list[Facts]) -> None:
+def _warn(ranks: list[Facts], advice: str) -> None:
     warn_of_unequal([[facts.fingerprint] * facts.division.divided for facts in ranks])
     texts = []
     if any(_labels_differ(ranks[0], facts) for facts in ranks):
@@ -252,5 +265,8 @@ def _warn(ranks: list[Facts]) -> None:
             f"the ranks plan different numbers of steps, by rank: {steps}. Their schedules, "
             "evaluations and checkpoints will not match. Give all hosts the same max_steps"
         )
+    if advice and len({facts.length for facts in ranks}) > 1:
+        lengths = [facts.length for facts in ranks]
+        texts.append(f"the ranks have different numbers of samples, by rank: {lengths}. {advice}")
     for text in texts:
         warnings.warn(f"thinwire: {text}", UnequalDataWarning, stacklevel=2)

@@ -18,18 +18,17 @@ import json
 import os
 import sys
 import threading
-import time
 import unicodedata
 import warnings
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, Self
 
-from thinwire._base.patching import patch
+from thinwire._base.patching import Patch, patch
 from thinwire.loop.interface import UnequalDataWarning
+from thinwire.run._unedited import _questions
 
-_PREFIX = "thinwire/listings"
-_ENDED = f"{_PREFIX}/ended"
+_TOPIC = "thinwire/listings"
 
 _PATIENCE = 300.0
 """Seconds for an answer. Rank 0 may still be importing torch."""
@@ -40,11 +39,15 @@ def roots_of(arguments: Sequence[str]) -> list[Path]:
     return [Path(os.path.abspath(word.rpartition("=")[2])) for word in (".", *arguments)]
 
 
-def _ask(store: Any, question: Any) -> str:
-    """Leave a question in the store, and return the key of its answer."""
-    number = store.add(f"{_PREFIX}/count", 1)
-    store.set(f"{_PREFIX}/question/{number}", json.dumps(question))
-    return f"{_PREFIX}/answer/{number}"
+def patch_os(name: str, around: Callable[..., Any]) -> Patch:
+    """Patch a function of `os`, which `shutil` must still know as one that takes descriptors."""
+    abilities = (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks)
+    known = [functions for functions in abilities if getattr(os, name) in functions]
+    applied = patch(f"os.{name}", around)
+    getattr(os, name).__module__ = "os"  # so that a pool can pickle it
+    for functions in known:
+        functions.add(getattr(os, name))
+    return applied
 
 
 def _places(names: Iterable[str]) -> dict[str, int]:
@@ -66,24 +69,18 @@ def answer_listings(store: Any, roots: Sequence[Path], is_last: bool) -> None:
     pid = os.getpid()
     ending = threading.Event()
 
+    def reply(question: list[Any]) -> str:
+        root, path, names = question
+        places = {}
+        with contextlib.suppress(OSError, IndexError):
+            places = _places(os.listdir(roots[root] / path))
+        return json.dumps(_in_order(_known(names, places), places))
+
     def answer() -> None:
-        number = 1
-        pause = 0.0
-        # It polls, because a thread that waits inside torch can abort the process at its exit.
         with contextlib.suppress(RuntimeError):  # the launcher has gone
-            while not ending.wait(pause):
-                pause = min(1.2 * pause + 0.001, 0.5)
-                if store.check([key := f"{_PREFIX}/question/{number}"]):
-                    root, path, names = json.loads(store.get(key))
-                    places = {}
-                    with contextlib.suppress(OSError, IndexError):
-                        places = _places(os.listdir(roots[root] / path))
-                    names = _in_order(_known(names, places), places)
-                    store.set(f"{_PREFIX}/answer/{number}", json.dumps(names))
-                    number += 1
-                    pause = 0.0
+            _questions.answer(store, _TOPIC, reply, ending)
             if is_last:
-                store.set(_ENDED, "")
+                _questions.end(store, _TOPIC)
 
     def end() -> None:
         if os.getpid() == pid:
@@ -127,12 +124,8 @@ class FirstHostsOrder:
 
     def install(self) -> None:
         """Patch the two functions on which `glob`, `os.walk` and `pathlib` are built."""
-        for name, around in ("listdir", self._listdir), ("scandir", self._scandir):
-            takes_descriptors = getattr(os, name) in os.supports_fd
-            patch(f"os.{name}", around)
-            getattr(os, name).__module__ = "os"  # so that a pool can pickle it
-            if takes_descriptors:
-                os.supports_fd.add(getattr(os, name))
+        patch_os("listdir", self._listdir)
+        patch_os("scandir", self._scandir)
 
     def on_training(self) -> None:
         """All ranks have prepared their data: check the listings that came too early. Blocks."""
@@ -187,16 +180,13 @@ class FirstHostsOrder:
         return _places(self._answer_to(question))
 
     def _answer_to(self, question: Any) -> list[str]:
-        until = time.monotonic() + _PATIENCE
-        with contextlib.suppress(RuntimeError):  # the launcher has gone
-            key = _ask(self._store, question)
-            while not self._store.check([_ENDED]):
-                if self._store.check([key]):
-                    return json.loads(self._store.get(key))
-                if time.monotonic() >= until:
-                    _warn("the first host doesn't answer, so folders are listed in another order")
-                    break
-                time.sleep(0.005)
+        try:
+            if (reply := _questions.ask(self._store, _TOPIC, question, _PATIENCE)) is not None:
+                return json.loads(reply)
+        except TimeoutError:
+            _warn("the first host doesn't answer, so folders are listed in another order")
+        except RuntimeError:  # the launcher has gone
+            pass
         self._answered = False
         return []
 

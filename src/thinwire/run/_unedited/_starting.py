@@ -3,14 +3,16 @@ several ranks change about the training."""
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import os
 import sys
 import time
 import weakref
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
+import msgspec
 from torch import nn
 
 from thinwire._base.observing import tell
@@ -27,7 +29,11 @@ from thinwire.loop.interface import (
     sharded_loaders,
 )
 from thinwire.run._unedited._agreement import Facts, Source, compare_ranks, source_of
+from thinwire.run._unedited._fetching import FirstHostsFiles
 from thinwire.run._unedited._folder_order import FirstHostsOrder, answer_listings, roots_of
+from thinwire.run._unedited._mailbox import Mailbox
+from thinwire.run._unedited._requests import ADVICE, LAYOUT, Layout
+from thinwire.run._unedited._resuming import Resuming
 from thinwire.run._unedited._seeding import Seeding, launchers_seed
 from thinwire.wire._waiting import meets_all_ranks
 from thinwire.wire.rendezvous import local_rank
@@ -55,6 +61,10 @@ class Start:
         self._quiet = quiet
         self._store: Any = None
         self._order: FirstHostsOrder | None = None
+        self._files: FirstHostsFiles | None = None
+        self._resuming: Resuming | None = None
+        self._mailbox = Mailbox.of_rank()
+        self._model: weakref.ref[nn.Module] | None = None
         self._seeding: Seeding | None = None
         self._sources: weakref.WeakKeyDictionary[Any, Source] = weakref.WeakKeyDictionary()
         self._hooks = contextlib.ExitStack()
@@ -74,16 +84,31 @@ class Start:
         if seeding is not None:
             seeding.install()
         store = launchers_store()
+        is_joiner = os.environ.get("GROUP_RANK") != "0"
+        arguments = list(self._arguments)
+        layout = None
+        if store is not None and self._mailbox.folder and store.check([LAYOUT]):
+            text, advice = store.multi_get([LAYOUT, ADVICE])
+            layout = msgspec.json.decode(text, type=Layout)
+            arguments.append("../" * layout.depth)  # the project's folder is listed alike too
+            self._mailbox.advice.write(advice.decode())
+        if layout is not None and is_joiner:
+            self._files = FirstHostsFiles(launchers_store, layout, self._mailbox)
+            # First, so that the order below holds for its placeholders too.
+            atexit.register(self._files.install().close)
         if store is not None and rank() == 0:
-            answer_listings(store, roots_of(self._arguments), is_last=not is_child)
-        elif store is not None and os.environ.get("GROUP_RANK") != "0":
-            self._order = FirstHostsOrder(store, roots_of(self._arguments))
+            answer_listings(store, roots_of(arguments), is_last=not is_child)
+        elif store is not None and is_joiner:
+            self._order = FirstHostsOrder(store, roots_of(arguments))
             self._order.install()
         # A split's ranks must go on drawing alike, and they compare every batch themselves.
         if is_split or (seeding is None and store is None):
             return
         self._seeding = seeding
         self._store = store
+        if store is not None:
+            self._resuming = Resuming(store)
+            self._resuming.install()
         observer.loader.listen(Listener.START, self._on_loader)
         observer.wrapping.listen(Listener.START, self._on_wrap)
         # A script may call only parts of its model.
@@ -92,6 +117,10 @@ class Start:
 
     def on_start(self, model: nn.Module) -> None:
         """A method has begun to train this model."""
+        if self._files is not None:
+            self._files.on_training()
+        if self._resuming is not None:
+            self._resuming.on_start()
         if self._seeding is not None:
             self._seeding.on_wrap()
         elif self._store is None:
@@ -103,11 +132,16 @@ class Start:
                 self._number = self._store.add(f"thinwire/start/{rank()}", 1)
         self._pending = True
         ddp = ddp_in(model)
-        self._config = getattr(model if ddp is None else ddp.module, "config", None)
+        inner = model if ddp is None else ddp.module
+        self._model = weakref.ref(inner)
+        self._config = getattr(inner, "config", None)
         self._hooks.callback(observer.before_forward(model, Listener.START, self._on_forward))
 
     def _on_wrap(self, init: Any, *args: Any, **kwargs: Any) -> None:
-        init(*args, **kwargs)
+        if self._resuming is not None:
+            self._resuming.on_wrap()
+        with self._explaining():  # other data may have given the model another shape
+            init(*args, **kwargs)
         if self._seeding is not None:
             self._seeding.on_wrap()
 
@@ -133,7 +167,15 @@ class Start:
         if not self._number:
             return
         speaks = local_rank(rank()) == 0
-        ranks = compare_ranks(self._share, self._source(schedule), self._config, schedule, speaks)
+        assert self._resuming is not None
+        source = self._source(schedule)
+        advice = self._mailbox.advice.read() or ""
+        with self._explaining():
+            ranks = compare_ranks(
+                self._share, source, self._config, schedule, speaks, self._resuming.loads, advice
+            )
+            model = self._model and self._model()
+            self._resuming.check([facts.loads for facts in ranks], model, self._share)
         if self._order is not None:
             self._order.on_training()
         self.same_samples = same_samples(ranks, schedule)
@@ -141,6 +183,17 @@ class Start:
         if text and speaks and not self._quiet and text not in self._said:
             self._said.append(text)
             tell(text)
+
+    @contextlib.contextmanager
+    def _explaining(self) -> Iterator[None]:
+        """An error within may come from what a joiner's script has missed since its start."""
+        try:
+            yield
+        except Exception:
+            with contextlib.suppress(RuntimeError):  # the launcher has gone
+                if self._store is not None and self._store.check([ADVICE]):
+                    self._mailbox.advice.write(self._store.get(ADVICE).decode())
+            raise
 
     def _source(self, schedule: Schedule | None) -> Source:
         """The trainer's data, or else the largest data set of the loaders that are being read."""
