@@ -23,7 +23,8 @@ from thinwire.serve.listener import Listener
 def echoing_store():
     store = Listener(Address(loopback_address(), 0), "")
     store.start(lambda sock, _: [sock.sendall(x) for x in iter(lambda: sock.recv(99), b"")])
-    return types.SimpleNamespace(port=store.address.port)
+    nothing = lambda *_: None
+    return types.SimpleNamespace(port=store.address.port, set=nothing, check=nothing)
 
 ranks.RANK = [sys.executable, "-s"]  # so not warm, which would be slower for these
 first._open_store, watch.NOTICE = echoing_store, {notice}

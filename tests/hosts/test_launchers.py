@@ -82,7 +82,7 @@ def test_three_hosts_start_their_ranks_with_torchruns_variables(pc):
     assert len({(int(rank["PYTHONHASHSEED"]), int(rank["THINWIRE_SEED"])) for rank in ranks}) == 1
     threads = os.environ.get("OMP_NUM_THREADS", str(max(1, num_cores() // 5)))
     assert {rank["OMP_NUM_THREADS"] for rank in ranks} == {threads}
-    assert "  book.txt  5 B" in a.output
+    assert "B: book.txt, t.py\n" in a.output
     assert sorted(path.name for path in c.folder.iterdir()) == ["mine.py", "rank3", "rank4"]
 
 
@@ -103,7 +103,7 @@ def test_a_checkpoint_that_the_first_host_has_removed_is_not_resumed_from_a_join
 RESUMES = """
 import os, sys
 own = f"state{os.environ['RANK']}.txt"
-paths = [sys.argv[1], os.path.join(sys.argv[3], "last.pt"), "snekot"[::-1], own]
+paths = [sys.argv[1], os.path.join(sys.argv[3], "last.json"), "snekot"[::-1], own]
 print("found", [os.path.exists(path) and open(path).read() for path in paths])
 for path in paths[2:]:
     open(path, "w").write("old")
@@ -117,7 +117,7 @@ def test_all_ranks_start_from_the_files_that_the_first_host_has_at_the_start(pc)
     b.join(a.host(*words)).ends_with(0, "found ['1', False, False, False]")
     invitation = a.host("--silence", 400, *words, hosts=3)
     b.join(invitation).wait_for("waiting for 1 more")
-    a.write({"data.txt": "5", "out/last.pt": "epoch 3"})
+    a.write({"data.txt": "5", "out/last.json": "epoch 3"})
     (a.folder / "tokens").unlink()
     c.join(invitation).ends_with(0, "found ['5', 'epoch 3', False, False]")
     for machine in (a, b):

@@ -192,7 +192,7 @@ def test_a_trainer_is_interrupted_and_the_same_run_resumes_it(pc, frameworks):
     assert not re.search("Traceback|SIGTERM|SystemExit", a.output + b.output)
     new = a.host("tune.py", "llama")
     assert new != old
-    b.join(new)
+    b.join(new, env={"THINWIRE_VERBOSE": "1"})
     both_end_with(a, b, ADAPTER)
     assert "were already here" in b.output
     for machine in (a, b):

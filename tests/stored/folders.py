@@ -411,7 +411,7 @@ def joiner_folder(resume: bool):
                 shutil.copytree(name, place, dirs_exist_ok=True)
         else:
             first.write({"train.py": ON_HOSTS, "data/1": "1", "data/2": "2", "data/3": "3"})
-        joiner.join(first.host("train.py", "data")).ends_with(0)
+        joiner.join(first.host("train.py", "data"), env={"THINWIRE_VERBOSE": "1"}).ends_with(0)
         first.ends_with(0)
         if not resume:
             for name, place in places.items():

@@ -24,12 +24,11 @@ from thinwire._base.parts import parse_rank_parts
 from thinwire._base.printing import say
 from thinwire._base.system.awake import staying_awake
 from thinwire._base.system.sockets import keep_alive
-from thinwire.errors import InputError
 from thinwire.hosts._channel import Channel, EndedError
 from thinwire.hosts._files.bundle import Bundle, make_bundle
 from thinwire.hosts._files.leftovers import removed_here
 from thinwire.hosts._files.listing import counted, some
-from thinwire.hosts._files.named import state_named_by
+from thinwire.hosts._files.on_demand import answering
 from thinwire.hosts._files.sending import ANSWER, announcement, hand_out, host_name
 from thinwire.hosts._meeting.lobby import Lobby
 from thinwire.hosts._meeting.ports import rank_ports
@@ -136,6 +135,7 @@ def host_run(request: Hosting) -> None:
             store = _open_store()  # imports torch, while the invitation travels
             joiners.store_port = store.port
             start = joiners.gather(own)
+            stack.enter_context(answering(store, joiners.bundle, say))
             channels = joiners.channels()
             placement = Placement(
                 start=start,
@@ -158,6 +158,7 @@ def host_run(request: Hosting) -> None:
                 log.said(describe_restart(again.reason))
                 store = _open_store()  # the old one holds the keys of the first attempt
                 joiners.store_port = store.port
+                stack.enter_context(answering(store, joiners.bundle, say))
                 # The joiners are told first, or they would take their ranks' end for a failure.
                 start = joiners.restart(again.reason)
                 ranks.end_for_restart()
@@ -169,18 +170,14 @@ def host_run(request: Hosting) -> None:
 def _list_files(request: Hosting, options: Sequence[str]) -> Bundle:
     if request.hosts == 1:
         return Bundle(command=[])
-    bundle_with = partial(
-        make_bundle,
+    return make_bundle(
         request.command,
         request.send or (),
         request.out,
         options=options,
         files=request.send is not None,
+        for_ranks=True,
     )
-    try:
-        return bundle_with(read=state_named_by(request.command))
-    except (InputError, OSError):  # too many, or unreadable. The list then names them as not sent
-        return bundle_with()
 
 
 def _before_torch() -> None:
@@ -234,7 +231,7 @@ class _Joiners:
     ):
         self._request = request
         self._lobby = lobby
-        self._bundle = bundle
+        self.bundle = bundle
         self._list_files = list_files
         self._lock = threading.Lock()
         self._listing = threading.Lock()
@@ -283,9 +280,9 @@ class _Joiners:
         """The files as they are now. The user may have edited some during the wait."""
         with self._listing:
             bundle = self._list_files()
-            if changed := sorted({file.name for file in {*bundle.files} ^ {*self._bundle.files}}):
+            if changed := sorted({file.name for file in {*bundle.files} ^ {*self.bundle.files}}):
                 say(f"changed since the list above, and sent as it is now: {some(changed)}")
-            self._bundle = bundle
+            self.bundle = bundle
             return bundle
 
     def _supply(self, channel: Channel, bundle: Bundle) -> None:
@@ -397,7 +394,7 @@ class _Joiners:
                 machines=[other.machine for other in hosts],
                 silence=self._request.silence,
                 removed=removed_here(
-                    ready.leftovers, Path.cwd(), range(*first_ranks[host : host + 2])
+                    ready.leftovers, self.bundle.top, range(*first_ranks[host : host + 2])
                 ),
                 devices=[other.devices for other in hosts],
                 hash_seed=hash_seed,

@@ -143,7 +143,7 @@ def _run_ranks(entrance: Entrance, ready: Ready, name: str) -> None:
         placement = Placement(
             start=start,
             command=entrance.receiver.words,
-            folder=entrance.receiver.folder,
+            folder=entrance.receiver.working_folder,
             keys=invitation.keys,
             store_port=open_tunnel(),
             address=os.environ.get("THINWIRE_INTERFACE") or channel.local_address,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import locale
 import os
+import re
 import signal
 import sys
 import time
@@ -29,6 +30,8 @@ from thinwire.run._unedited.restart import clean_run_folder
 from thinwire.wire._address import host_id
 
 RANK = (sys.executable, "-m", "thinwire", "run")
+
+_OF_RANKS = re.compile(r"failed: .*\b(ranks?|processes)\b", re.I | re.S)
 
 _SAVING = 600.0
 """Seconds that rank 0 gets to save its weights, when its script can't or doesn't."""
@@ -260,7 +263,7 @@ class Ranks:
 
     def failure(self) -> Failure | None:
         """What has gone wrong among these ranks; None while nothing has."""
-        failure = self._first_failure()
+        failure = self._with_advice(self._first_failure())
         if failure is None or not (reason := self._placement.start.restart_reason):
             return failure
         return failure._replace(
@@ -268,6 +271,15 @@ class Ranks:
             f"unequal batches had failed: {printable(reason).rstrip('. ')}. If the first start's "
             "files are in the way, remove them and pass --parts equal, which starts it only once"
         )
+
+    def _with_advice(self, failure: Failure | None) -> Failure | None:
+        """Add which files joiners lack."""
+        if failure is None or failure.needs_lost_rank or not (advice := self.mailbox.advice.read()):
+            return failure
+        # The first host lacks no file, but its error may be that the ranks differ.
+        if self._placement.start.host == 0 and not _OF_RANKS.search(failure.message):
+            return failure
+        return failure._replace(message=f"{failure.message.rstrip('. ')}. {advice}")
 
     def _first_failure(self) -> Failure | None:
         start = self._placement.start
