@@ -32,7 +32,7 @@ def data_of(bundle):
         ("glob(f'clips/{name}/*')", {}),
         ("kind = 'ips'; os.listdir(f'cl{kind}')", {}),
         ("p.add_argument('--config', default='c.yaml')", {"c.yaml": "data_dir: clips"}),
-        ("os.listdir(safe_load(open('c.yaml'))['songs'])", {"c.yaml": "songs: clips"}),
+        ("Songs(safe_load(open('c.yaml'))['songs'])", {"c.yaml": "songs: clips"}),
         ("read_csv('index.csv')", {"index.csv": "clips/a/1.wav,0\nclips/b/2.wav,notes.txt"}),
     ],
 )
@@ -54,6 +54,12 @@ def test_a_word_that_is_no_input_sends_nothing_and_is_not_advised(project, code)
     project({"t.py": code, **OTHERS})
     bundle = for_ranks()
     assert (data_of(bundle), bundle.remarks, bundle.unsent) == (set(), [], [])
+
+
+def test_an_argument_chooses_the_part_of_a_folder_that_is_too_large(project, monkeypatch):
+    project({"t.py": "load(os.path.join('clips', args.set))", **CLIPS})
+    monkeypatch.setattr(_bundle, "_MAX_GUESSED_FILES", 1)
+    assert data_of(for_ranks("--set", "b")) == {"clips/b/2.wav"}
 
 
 def test_yolos_labels_go_with_its_images(project):

@@ -600,7 +600,9 @@ class _Collector:
 
     def _take_meant(self, paths: list[Path], key: str, text: str, file: Path | None) -> list[Path]:
         """Take and return those of a value's paths that it doesn't name by chance."""
-        is_place = _PLACE.search(key) is not None or _name_in_code(key) in self._uses.read
+        is_place = _PLACE.search(key) is not None
+        if file is not None and _name_in_code(key) in self._uses.passed and re.search(r"\w", text):
+            is_place = True  # the ranks' code hands this setting on
         if file is not None and not is_place and not re.search(r"\w", text):  # punctuation
             return []
 

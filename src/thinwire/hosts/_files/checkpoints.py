@@ -25,8 +25,8 @@ _HEAD = 4096
 
 
 def is_weights(file: Path) -> bool:
-    """Whether a file's name is that of saved weights. Two of the endings mostly mean data."""
-    if file.suffix in (".bin", ".pkl"):
+    """Whether a file's name is that of saved weights. Three of the endings mostly mean data."""
+    if file.suffix in (".bin", ".pkl", ".tar") and not file.name.endswith(".pth.tar"):
         return CHECKPOINT_NAME.search(file.name) is not None
     return WEIGHTS.search(file.name) is not None
 

@@ -49,6 +49,15 @@ def inputs_named(
     texts = [(text, file) for text, file in imports.texts if uses.may_be_input(text)]
     texts, guessed = _with_guesses(texts, imports, arguments)
     texts += _joined(texts, arguments, selection.root)
+    # With --dataset books, the code may read data/books.
+    words = [
+        word.rpartition("=")[2] for word in arguments if not word.startswith("-") or "=" in word
+    ]
+    texts += [
+        (x, selection.root / "arguments")
+        for x in words
+        if x.isidentifier() and not os.path.exists(x)
+    ]
     # One that knows no output folder, since the script may keep its progress there.
     anywhere = Selection(selection.root)
     anywhere.top = selection.top

@@ -46,6 +46,7 @@ from thinwire.units import format_size
 
 _MAX_NAMES = 6
 
+_OF_SYSTEM = re.compile(r"/(etc|proc|sys|dev|usr)\b")
 _HUB_CACHE = re.compile(r"(^|/)(models|datasets)--")
 
 _AT_REST = 0.3
@@ -92,7 +93,7 @@ class OnDemand:
         self._began = time.time_ns()
         self._missed: dict[str, None] = {}
         self._unsent = bundle.unsent
-        self._outside = bundle.outside
+        self._outside = [name for name in bundle.outside if not _OF_SYSTEM.match(name)]
         self._allowed: set[Path] = set()
         depth = len(selection.root.parts) - len(selection.top.parts)
         store.set(ADVICE, self._advice())

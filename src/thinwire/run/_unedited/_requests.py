@@ -33,7 +33,7 @@ SET_ASIDE = ".set-aside"
 PIECE = 4 << 20
 """torch's store takes values of up to 8 MB."""
 
-WEIGHTS = re.compile(r"\.(pt|pth|pth\.tar|ckpt|safetensors|bin|pkl)$")
+WEIGHTS = re.compile(r"\.(pt|pth|ckpt|chkpt|checkpoint|state|safetensors|bin|pkl|tar)$")
 
 CHECKPOINT_NAME = re.compile(
     r"best|last|latest|final|checkpoint|ckpt|snapshot|model|weights|state|optim|epoch|step|iter",
