@@ -454,7 +454,7 @@ class FirstHostsFiles:
 
     def _may_ask(self) -> bool:
         """A rescue of the weights must not wait for the lost first host."""
-        return not self._is_gone and _script_calls() and not self._mailbox.alone.exists()
+        return not self._is_gone and _script_calls() and not self._mailbox.rescue.exists()
 
     @waits_for_ranks
     def _ask(self, *question: Any) -> bytes:
