@@ -108,7 +108,9 @@ def _insists(frames: list[FrameType]) -> bool:
         if _package(frame) in ("os", "pathlib"):
             if frame.f_locals.get("exist_ok"):
                 return False
-        elif not frame.f_globals.get("__name__", "").startswith("thinwire.run."):
+        elif not frame.f_globals.get("__name__", "").startswith(
+            ("thinwire.run.", "thinwire._base.")
+        ):
             numbers = range(frame.f_lineno - _GUARD_LINES, frame.f_lineno + 1)
             lines = (linecache.getline(frame.f_code.co_filename, number) for number in numbers)
             return not any(map(_GUARD.search, lines))
