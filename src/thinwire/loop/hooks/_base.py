@@ -13,6 +13,7 @@ from typing import Any, Self, TypeAlias
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from thinwire._base.observing import explain
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.errors import InputError
 from thinwire.loop.base._control import Control, LoopComm, connect_ranks
@@ -23,7 +24,7 @@ from thinwire.loop.core._running import at_exit, running
 from thinwire.loop.observer._model_hooks import members
 from thinwire.loop.record._journal import Journal, Values, say
 from thinwire.loop.shared._files import end_last_watch
-from thinwire.methods import SSGD, Method
+from thinwire.methods import SSGD, Continuous, Method
 from thinwire.methods.auto import chooses_pace
 from thinwire.methods.harm import Cautions
 
@@ -221,11 +222,16 @@ class AbstractHook(ABC):
             self._restore(parts[rank]["state"], first["state"], steps)
         else:
             self._restore(None, first["state"], steps)
-            self._warn(
+            text = (
                 f"the checkpoint lacks the per-rank state of some of these {self.comm.size} ranks, "
                 "so all resume from the loaded weights and optimizer and the method's shared "
                 "state. An exact resume needs a checkpoint from every rank, and as many ranks"
             )
+            # Most scripts save on rank 0 alone, and no run of `continuous` repeats exactly anyway.
+            if not isinstance(self.method, Continuous):
+                self._warn(text)
+            elif rank == 0:
+                explain(text)
 
     def _objections(self, part: Part | None) -> Iterator[str]:
         if part is None:
