@@ -145,3 +145,24 @@ class MappedPort(HomeNetwork):
             self._proxy.kill()
             self._proxy.communicate()
         super().__exit__()
+
+
+class SlowLink(HomeNetwork):
+    """Two hosts on one rate-limited wire. `hosts` are the words that start a command on each."""
+
+    def __init__(self, rate):
+        self._names = {role: f"pcs{os.getpid()}{role}" for role in ("h0", "h1")}
+        self.hosts = [self._prefix(role) for role in self._names]
+        self._rate = rate
+
+    def _build(self):
+        for name in self._names.values():
+            subprocess.run(["ip", "netns", "add", name], check=True)
+        self._run("h0", f"ip link add eth0 type veth peer name eth0 netns {self._names['h1']}")
+        for number, role in enumerate(self._names, start=1):
+            self._run(
+                role,
+                f"""ip addr add 172.22.0.{number}/24 dev eth0
+                ip link set eth0 up; ip link set lo up
+                tc qdisc add dev eth0 root tbf rate {self._rate} burst 16384 latency 100ms""",
+            )
