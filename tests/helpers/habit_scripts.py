@@ -44,6 +44,7 @@ class Net(nn.Module):
     def forward(self, x):
         if torch.is_grad_enabled():
             note("samples", x[:, 0].int().tolist())
+            note("weights", self.last.weight[0, :64].tolist())
             time.sleep(len(x) * float(os.environ["SLEEP"]) * (1, 3)[RANK])
         return self.last(self.first(x[:, 1:] / 2).tanh())
 

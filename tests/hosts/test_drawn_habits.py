@@ -21,6 +21,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.distributed]
 TOLERANCE = 1.1
 """Of a held-out loss over DDP's. The untrained model has 12 times that loss."""
 
+NEAR = 0.25
+"""Of a final distance between weights, over the way that they have come since the resume."""
+
 SLEEP = 0.0004
 """The first host's seconds for a sample. An exact exchange takes as long as ten of its steps."""
 
@@ -54,6 +57,10 @@ def noted(notes, rank, kind):
     """By the rank's last process. The launchers start a script again if unequal batches fail."""
     lines = max(notes.glob(f"{rank} *")).read_text().splitlines()
     return [value for own_kind, value in map(json.loads, lines) if own_kind == kind]
+
+
+def noted_weights(file):
+    return torch.load(file)["last.weight"][0, :64]
 
 
 def loss_of(file):
@@ -98,6 +105,16 @@ def test_a_stopped_and_resumed_script_ships_what_ddp_ships(pc, tmp_path, habits)
     seen = Counter(x for rank in (0, 1) for batch in noted(notes, rank, "samples") for x in batch)
     assert seen == dict.fromkeys(range(SAMPLES), EPOCHS - STOP_IN)
     assert noted(notes, 0, "validation") == noted(notes, 1, "validation")
+    # This easy task forgives ranks that go their own ways, and an average that stands still.
+    first, *_, last = torch.tensor(noted(notes, 0, "weights"))
+    others = {"rank 1": torch.tensor(noted(notes, 1, "weights")[-1])}
+    if "kept_state_dict" in habits:
+        lag = noted_weights(ddp / "out/average.pt") - noted_weights(ddp / "out/model.pt")
+        others["the average"] = noted_weights(a.folder / "out/average.pt") - lag
+    for name, weights in others.items():
+        distance = (weights - last).norm() / (first - last).norm()
+        print(f"{name}: {distance:.3f} of the way since the resume from rank 0")
+        assert distance < NEAR, a.output
     shipped = [x.name for x in (ddp / "out").iterdir() if not x.name.startswith(("last", "epoch"))]
     assert "model.pt" in shipped
     for name in shipped:
