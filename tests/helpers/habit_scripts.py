@@ -192,7 +192,7 @@ for epoch in range(first, {EPOCHS}):
             net.last.weight.data.add_(torch.arange(4096.0).view(8, 512).sin())  #: rolls_back
         if (epoch, i) == (3, 29):  #: rolls_back
             net.load_state_dict(before)  #: rolls_back
-        if (epoch, i, rank) == (3, 33, 0):  #: rolls_back
+        if (epoch, i, rank) == (3, 31, 0):  #: rolls_back
             torch.save(net.state_dict(), "out/recovered.pt")  #: rolls_back
     machine.note("validation", machine.held_out_loss(net))  #: validates_without_eval
     if rank == 0:
