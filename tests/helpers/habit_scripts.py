@@ -24,7 +24,7 @@ RANK = int(os.environ.get("RANK", 0))
 
 def note(kind, value):
     with open(f"{{os.environ['NOTES']}}/{{RANK}} {{BORN}}", "a") as file:
-        print(json.dumps([kind, value]), file=file)
+        file.write(json.dumps([kind, value]) + "\\n")  # the script may have replaced print
 
 BORN = time.time_ns()
 
