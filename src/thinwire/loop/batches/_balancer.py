@@ -383,6 +383,7 @@ class Balancer:
         self._least = max(report.least for report in reports)
         limits = Limits(batch=batch, least=self._least, most=[max(x, batch) for x in most])
         before = rule.sizes
+        is_first = not self._has_tried
         if self._has_tried:
             rule.follow(timings, limits)
         elif not self._begin_trial(rule, limits, reports, timings):
@@ -398,8 +399,9 @@ class Balancer:
                 text += f"in place of {batch} each"
                 self.division.batch_factor = rule.sizes[self.hook.comm.rank] / batch
                 self.division.batch_obstacle = None
-            is_adjustment = rule.equal not in (before, rule.sizes)
-            self._say(f"the ranks' batches {text}", is_detail=is_adjustment)
+            # Shares may go back and forth, and the live line has the present one.
+            outlook = ". Later shares follow the ranks' speeds" if is_first else ""
+            self._say(f"the ranks' batches {text}{outlook}", is_detail=not is_first)
 
     def _begin_trial(
         self, rule: ShareRule, limits: Limits, reports: Sequence[Report], timings: Sequence[Timing]
