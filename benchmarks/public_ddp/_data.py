@@ -7,6 +7,8 @@ A class is a colour, which survives crops and flips. The classes overlap, so no 
 from __future__ import annotations
 
 import itertools
+import json
+import pickle
 from pathlib import Path
 from pydoc_data.topics import topics
 
@@ -49,6 +51,16 @@ def named_files(folder: Path, num_samples: int) -> None:
         _photo(index % 10, rng).save(folder / f"class{index % 10}_{index}.jpg")
 
 
+def named_files_and_more(folder: Path, num_samples: int) -> None:
+    """The layout of Oxford's pets, and further images in a subfolder that no program reads."""
+    named_files(folder, num_samples)
+    rng = np.random.default_rng(1)
+    for index in range(NUM_HELD_OUT):
+        file = folder / "val" / f"class{index % 10}" / f"{index}.jpg"
+        file.parent.mkdir(parents=True, exist_ok=True)
+        _photo(index % 10, rng).save(file)
+
+
 def masks(folder: Path, num_samples: int) -> None:
     """Pascal VOC's layout. Each quarter of an image has one of its 21 classes."""
     rng = np.random.default_rng(0)
@@ -65,10 +77,44 @@ def masks(folder: Path, num_samples: int) -> None:
             Image.fromarray(labels.astype(np.uint8)).save(root / f"SegmentationClass/{name}.png")
 
 
+def _manual() -> str:
+    return " ".join(" ".join(topics[name].split()) for name in sorted(topics))
+
+
 def text(folder: Path, num_samples: int) -> None:
-    """The start of Python's manual. minGPT holds a tenth of the samples out."""
-    manual = " ".join(" ".join(topics[name].split()) for name in sorted(topics))
-    (folder / "input.txt").write_text(manual[: num_samples * 10 // 9 + CONTEXT + 1], "utf-8")
+    """The start of Python's manual. minGPT holds a tenth of the samples out.
+
+    minGPT's samples overlap, so the text that follows is the one that it has never seen.
+    """
+    length = num_samples * 10 // 9 + CONTEXT + 1
+    (folder / "input.txt").write_text(_manual()[:length], "utf-8")
+    (folder / "held_out.txt").write_text(_manual()[length : 2 * length], "utf-8")
+
+
+def tokens(folder: Path, num_samples: int) -> None:
+    """Python's manual in nanoGPT's layout, with a token for each ASCII character."""
+    characters = np.frombuffer(_manual().encode("ascii", "ignore"), np.uint8).astype(np.uint16)
+    length = num_samples * CONTEXT
+    (folder / "manual").mkdir()
+    characters[:length].tofile(folder / "manual/train.bin")
+    characters[length : length + NUM_HELD_OUT * CONTEXT + 1].tofile(folder / "manual/val.bin")
+    (folder / "manual/meta.pkl").write_bytes(pickle.dumps({"vocab_size": 128}))
+
+
+def images_and_unet(folder: Path, num_samples: int) -> None:
+    """ImageNet's layout, and the configuration of a tiny UNet for diffusers."""
+    class_folders(folder, num_samples)
+    unet = {
+        "_class_name": "UNet2DModel",
+        "sample_size": SIDE // 2,
+        "block_out_channels": [8],
+        "down_block_types": ["DownBlock2D"],
+        "up_block_types": ["UpBlock2D"],
+        "layers_per_block": 1,
+        "norm_num_groups": 2,
+        "add_attention": False,
+    }
+    (folder / "unet.json").write_text(json.dumps(unet), "utf-8")
 
 
 def nothing(folder: Path, num_samples: int) -> None:

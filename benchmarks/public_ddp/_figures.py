@@ -15,7 +15,9 @@ Events = Sequence[Row]
 def read_events(file: Path) -> list[Row]:
     if not file.exists():
         return []
-    return [json.loads(line) for line in file.read_text("utf-8").splitlines()]
+    # A rank may be writing the last line, or have been stopped in it.
+    lines = file.read_text("utf-8").split("\n")[:-1]
+    return [json.loads(line) for line in lines]
 
 
 def _of_last_start(events: Events, kind: str) -> list[Row]:
@@ -55,6 +57,21 @@ def figures_of(ranks: Sequence[Events]) -> Row:
         "shares": _late_shares(passes),
         "asleep": [round(sum(event["sleep"] for event in events), 2) for events in passes],
         "cpu": [round(events[-1]["cpu"] - events[0]["cpu"], 2) for events in passes],
+    }
+
+
+def start_of(ranks: Sequence[Events]) -> Row:
+    """The counts of a start that may have been stopped, and each rank's first "weights"."""
+    if not all(ranks):
+        return {"samples": [0] * len(ranks)}
+    passes = [_of_last_start(events, "pass") for events in ranks]
+    if not all(passes):
+        return {"samples": [0] * len(ranks)}
+    return {
+        "steps": [_num_steps(events) for events in ranks],
+        "samples": [sum(event["samples"] for event in events) for events in passes],
+        "shares": _late_shares(passes),
+        "weights": [round(_of_last_start(events, "start")[0]["weights"], 4) for events in ranks],
     }
 
 

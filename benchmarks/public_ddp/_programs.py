@@ -29,7 +29,8 @@ class Program:
 
     Args:
         title: Its name in the table.
-        repository: A key of `COMMITS`.
+        repository: Its owner and name on GitHub.
+        commit: The commit or tag of its files. The default is the repository's in `COMMITS`.
         folder: The repository's folder in which it runs.
         paths: What it needs of that folder. The default is everything.
         command: The script and its arguments. {data}, {epochs}, {batch} and {accumulation} are
@@ -44,6 +45,7 @@ class Program:
 
     title: str
     repository: str
+    commit: str = ""
     folder: str = ""
     paths: tuple[str, ...] = ()
     command: str
@@ -52,6 +54,10 @@ class Program:
     accumulation: int = 1
     metric: str = "training loss"
     pattern: str = ""
+
+    @property
+    def revision(self) -> str:
+        return self.commit or COMMITS[self.repository]
 
     def num_samples(self, epoch_steps: int) -> int:
         """An epoch's samples. They end with a short batch, for the programs that keep one."""

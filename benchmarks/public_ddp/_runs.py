@@ -5,23 +5,25 @@ from __future__ import annotations
 import compileall
 import contextlib
 import functools
+import importlib.util
 import json
 import os
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from common._processes import Launch, Process, Run
 from common._stored_rows import Row
-from common.netns import Lab
+from common.netns import Lab, isolate, why_not
 from public_ddp._figures import figures_of, last_epoch_loss, read_events
-from public_ddp._programs import COMMITS, EPOCHS, PROGRAMS
+from public_ddp._programs import EPOCHS, PROGRAMS, Program
 
 SHIM = Path(__file__).resolve().parent / "shim"
 SLEEP = 0.06
@@ -68,31 +70,58 @@ class Setup:
     sleep: float = SLEEP
 
 
-def clone_of(clones: Path, name: str) -> Path:
-    return clones / PROGRAMS[name].repository.partition("/")[2]
+def clone_of(clones: Path, program: Program) -> Path:
+    return clones / program.repository.partition("/")[2]
 
 
-def has_commit(clones: Path, name: str) -> bool:
-    commit = COMMITS[PROGRAMS[name].repository]
-    command = ["git", "-C", clone_of(clones, name), "cat-file", "-e", commit]
+def _has_commit(clones: Path, program: Program) -> bool:
+    command = ["git", "-C", clone_of(clones, program), "cat-file", "-e", program.revision]
     return subprocess.run(command, capture_output=True).returncode == 0
 
 
-def _files(setup: Setup, name: str) -> Path:
+@contextlib.contextmanager
+def prepared(
+    programs: Iterable[Program], clones: Path, logs: Path, epoch_steps: int, sleep: float
+) -> Iterator[Setup]:
+    """Check the clones, and leave the machine's network. It exits with the reason if it can't."""
+    for program in programs:
+        if not _has_commit(clones, program):
+            wanted = f"a clone of {program.repository} with commit {program.revision}"
+            sys.exit(f"{clone_of(clones, program)} must be {wanted}")
+    isolate()
+    if reason := why_not():
+        sys.exit(reason)
+    # As an exception, the signal also ends the hosts' processes.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped; the same command resumes"))
+    # PYTHONPATH may name another checkout, which is then the one that is measured and named.
+    package = importlib.util.find_spec("thinwire")
+    assert package is not None
+    assert package.origin is not None
+    logs.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory() as work:
+        yield Setup(
+            clones=clones.resolve(),
+            source=Path(package.origin).resolve().parents[1],
+            work=Path(work).resolve(),
+            logs=logs.resolve(),
+            epoch_steps=epoch_steps,
+            sleep=sleep,
+        )
+
+
+def files_of(setup: Setup, name: str, program: Program) -> Path:
     """The program's files as they were committed, whatever the clone's work tree holds."""
-    program = PROGRAMS[name]
     folder = setup.work / name
     if not folder.exists():
         folder.mkdir()
-        tree = f"{COMMITS[program.repository]}:{program.folder}"
-        git = ["git", "-C", clone_of(setup.clones, name), "archive", tree, *program.paths]
+        tree = f"{program.revision}:{program.folder}"
+        git = ["git", "-C", clone_of(setup.clones, program), "archive", tree, *program.paths]
         subprocess.run(["tar", "-x", "-C", folder], input=subprocess.check_output(git), check=True)
         compileall.compile_dir(folder, quiet=2)
     return folder
 
 
-def _data(setup: Setup, name: str) -> Path:
-    program = PROGRAMS[name]
+def data_of(setup: Setup, program: Program) -> Path:
     num_samples = program.num_samples(setup.epoch_steps)
     folder = setup.work / f"{program.write_data.__name__}-{num_samples}"
     if not folder.exists():
@@ -101,11 +130,10 @@ def _data(setup: Setup, name: str) -> Path:
     return folder
 
 
-def _script(setup: Setup, name: str, num_hosts: int) -> list[str]:
-    program = PROGRAMS[name]
+def script_of(program: Program, data: Path, num_hosts: int) -> list[str]:
     host_ranks = 2 // num_hosts
     command = program.command.format(
-        data=shlex.quote(str(_data(setup, name))),
+        data=shlex.quote(str(data)),
         epochs=EPOCHS,
         batch=program.batch,
         accumulation=program.accumulation,
@@ -116,14 +144,17 @@ def _script(setup: Setup, name: str, num_hosts: int) -> list[str]:
     return shlex.split(command)
 
 
-def _environment(setup: Setup, name: str, folder: Path) -> dict[str, str]:
-    program = PROGRAMS[name]
+def environment_of(
+    setup: Setup, name: str, program: Program, events: Path, **settings: object
+) -> dict[str, str]:
+    """A host's variables. `settings` are further ones for the shim."""
     shim = {
         "program": name,
         "batch": program.batch,
         "num_samples": program.num_samples(setup.epoch_steps),
         "sleep": setup.sleep / program.accumulation,
-        "events": str(folder),
+        "events": str(events),
+        **settings,
     }
     path = os.pathsep.join(map(str, (SHIM, setup.source, setup.clones / "site")))
     state = setup.logs / "state"  # thinwire writes the details of an error there
@@ -131,22 +162,32 @@ def _environment(setup: Setup, name: str, folder: Path) -> dict[str, str]:
     return os.environ | ENVIRONMENT | own
 
 
-def _wait(is_done: Callable[[], object], hosts: Sequence[Process]) -> None:
-    until = time.monotonic() + DEADLINE
+def wait_until(
+    is_done: Callable[[], object], hosts: Sequence[Process], deadline: float = DEADLINE
+) -> None:
+    """Raises `RunError` if a host fails before that."""
+    until = time.monotonic() + deadline
     while not is_done():
         if any(host.run.code for host in hosts):
             raise RunError(f"exit codes {[host.run.code for host in hosts]}")
         if time.monotonic() > until:
-            raise RunError(f"no end after {DEADLINE:.0f} s")
+            raise RunError(f"no end after {deadline:.0f} s")
         time.sleep(0.05)
+
+
+def invitation_of(first_host: Process, deadline: float = DEADLINE) -> str:
+    invitations = functools.partial(first_host.run.find, r"thinwire join (tw\S+)")
+    wait_until(invitations, [first_host], deadline)
+    return invitations()[0][1]
 
 
 def _launch(setup: Setup, name: str, side: str, folder: Path, label: str) -> list[Run]:
     """Run the side's commands to their end. Each host has its own copy of the program."""
+    program = PROGRAMS[name]
     num_hosts = 1 if side == "torchrun" else 2
-    script = _script(setup, name, num_hosts)
+    script = script_of(program, data_of(setup, program), num_hosts)
     for host in range(num_hosts):
-        shutil.copytree(_files(setup, name), folder / f"host{host}")
+        shutil.copytree(files_of(setup, name, program), folder / f"host{host}")
     hosts: list[Process] = []
     with Lab(num_hosts, LINK) as lab, contextlib.ExitStack() as stack:
 
@@ -155,7 +196,7 @@ def _launch(setup: Setup, name: str, side: str, folder: Path, label: str) -> lis
             launch = Launch(
                 words=[sys.executable, "-m", *words, *script],
                 folder=folder / f"host{host}",
-                env=_environment(setup, name, folder),
+                env=environment_of(setup, name, program, folder),
                 log=setup.logs / f"{label}-{side}-host{host}.log",
                 popen=functools.partial(lab.start_on, host, process_group=0),
             )
@@ -166,10 +207,8 @@ def _launch(setup: Setup, name: str, side: str, folder: Path, label: str) -> lis
             start("torch.distributed.run", "--nproc-per-node", "2")
         else:
             start("thinwire", "run", "--hosts", "2", "--no-send")
-            invitations = functools.partial(hosts[0].run.find, r"thinwire join (\S+)")
-            _wait(invitations, hosts)
-            start("thinwire", "join", invitations()[0][1])
-        _wait(lambda: all(host.run.code == 0 for host in hosts), hosts)
+            start("thinwire", "join", invitation_of(hosts[0]))
+        wait_until(lambda: all(host.run.code == 0 for host in hosts), hosts)
     return [host.run for host in hosts]
 
 

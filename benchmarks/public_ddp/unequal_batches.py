@@ -21,22 +21,18 @@ It needs Linux, iproute2, and root or user namespaces. The hosts have no route o
 from __future__ import annotations
 
 import argparse
-import importlib.util
 import os
 import platform
 import re
-import signal
 import sys
-import tempfile
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from common._code import ROOT, measured_code
 from common._stored_rows import Row, StoredRows
-from common.netns import isolate, why_not
 from public_ddp._programs import COMMITS, EPOCHS, PROGRAMS
-from public_ddp._runs import SLEEP, RunError, Setup, clone_of, has_commit, measure
+from public_ddp._runs import SLEEP, RunError, Setup, measure, prepared
 from public_ddp._table import SIDES, filled, is_complete, table
 
 PAGE = ROOT / "benchmarks/public_ddp/unequal_batches.md"
@@ -106,30 +102,9 @@ def _run_missing(setup: Setup, store: StoredRows, names: list[str], repeats: int
 
 def run(options: argparse.Namespace) -> int:
     """Returns 1 if a run has failed."""
-    for name in options.programs:
-        if not has_commit(options.clones, name):
-            repository = PROGRAMS[name].repository
-            clone = clone_of(options.clones, name)
-            sys.exit(f"{clone} must be a clone of {repository} with commit {COMMITS[repository]}")
-    isolate()
-    if reason := why_not():
-        sys.exit(reason)
-    # As an exception, the signal also ends the hosts' processes.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped; the same command resumes"))
-    # PYTHONPATH may name another checkout, which is then the one that is measured and named.
-    package = importlib.util.find_spec("thinwire")
-    assert package is not None
-    assert package.origin is not None
-    options.logs.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory() as work:
-        setup = Setup(
-            clones=options.clones.resolve(),
-            source=Path(package.origin).resolve().parents[1],
-            work=Path(work).resolve(),
-            logs=options.logs.resolve(),
-            epoch_steps=QUICK_EPOCH_STEPS if options.quick else EPOCH_STEPS,
-            sleep=options.sleep,
-        )
+    programs = [PROGRAMS[name] for name in options.programs]
+    epoch_steps = QUICK_EPOCH_STEPS if options.quick else EPOCH_STEPS
+    with prepared(programs, options.clones, options.logs, epoch_steps, options.sleep) as setup:
         store = StoredRows(setup.work / STORED if options.quick else options.out)
         all_complete = _run_missing(setup, store, options.programs, options.repeats)
         settings = {

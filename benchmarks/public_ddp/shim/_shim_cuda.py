@@ -3,26 +3,22 @@
 from __future__ import annotations
 
 import os
-import random
 import sys
 from typing import Any
 
+from _shim_pace import SETTINGS
 from _shim_patching import ignore_argument, wrap
 
 _PROGRAM_FOLDER = os.getcwd() + os.sep
 
 
 def use_gloo(torch: Any) -> None:
-    """Make process groups and DDP work on the CPU, and seed the programs that have no seed."""
+    """Make process groups and DDP work on the CPU."""
+    if SETTINGS.get("has_cuda"):
+        return
 
     def init(plain: Any, backend: str | None = None, *args: Any, **kwargs: Any) -> None:
-        import numpy as np
-
         plain("gloo" if backend == "nccl" else backend, *args, **kwargs)
-        # Both sides then begin with the same weights. A program's own seed mostly comes later.
-        random.seed(0)
-        np.random.seed(0)
-        torch.manual_seed(0)
 
     wrap(torch.distributed, "init_process_group", init)
     ignore_argument(torch.nn.parallel.DistributedDataParallel, "__init__", "device_ids")
@@ -30,6 +26,8 @@ def use_gloo(torch: Any) -> None:
 
 def pretend_cuda(torch: Any) -> None:
     """Tell the program's own files that there are GPUs, and keep its tensors on the CPU."""
+    if SETTINGS.get("has_cuda"):
+        return
     for api in (torch.cuda, torch.accelerator):
         _answer_program(api, "is_available", True)
         _answer_program(api, "device_count", 2)
@@ -54,6 +52,10 @@ def pretend_cuda(torch: Any) -> None:
     def move(plain: Any, owner: Any, *args: Any, **kwargs: Any) -> Any:
         return create(plain, owner, *map(on_cpu, args[:1]), *args[1:], **kwargs)
 
+    def load(plain: Any, file: Any, map_location: Any = None, *args: Any, **kwargs: Any) -> Any:
+        return plain(file, on_cpu(map_location), *args, **kwargs)
+
+    wrap(torch, "load", load)
     for kind in (torch.Tensor, torch.nn.Module):
         wrap(kind, "to", move)
         wrap(kind, "cuda", lambda _, owner, *args, **kwargs: owner)

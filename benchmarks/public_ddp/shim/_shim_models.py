@@ -60,10 +60,12 @@ class Autoencoder(nn.Module):
         return SimpleNamespace(latent_dist=SimpleNamespace(sample=lambda: latents))
 
 
-def points(_: int) -> torch.utils.data.Dataset[Any]:
+def points(_: int, is_held_out: bool = False) -> torch.utils.data.Dataset[Any]:
     """Vectors of 20 numbers around the centres of ten classes."""
     generator = torch.Generator().manual_seed(0)
     centres = torch.randn(10, 20, generator=generator)
+    if is_held_out:
+        generator.manual_seed(1)
     labels = torch.randint(10, (SETTINGS["num_samples"],), generator=generator)
     noise = torch.randn(len(labels), 20, generator=generator)
     return torch.utils.data.TensorDataset(3 * (centres[labels] + noise), labels)

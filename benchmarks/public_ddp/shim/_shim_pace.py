@@ -29,8 +29,16 @@ def pace(model_class: type) -> None:
     """Let each training forward pass of such a model sleep by its number of samples."""
     import torch
 
+    has_begun = False
+
     def forward(plain: Any, model: Any, batch: Any, *args: Any, **kwargs: Any) -> Any:
+        nonlocal has_begun
         if model.training and torch.is_grad_enabled():
+            if not has_begun:
+                has_begun = True
+                # This sum tells a resumed run from one that has begun anew.
+                total = sum(param.detach().abs().sum().item() for param in model.parameters())
+                note("start", weights=total)
             size = FIXED + (1 - FIXED) * len(batch) / SETTINGS["batch"]
             seconds = SETTINGS["sleep"] * SLOWDOWNS[RANK] * size
             note("pass", samples=len(batch), sleep=seconds, cpu=time.thread_time())

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import functools
 import math
+import os
+import random
 from collections.abc import Callable
 from typing import Any
 
@@ -37,6 +39,29 @@ def _shrink_crops(torchvision: Any) -> None:
 
     for name in ("RandomResizedCrop", "Resize", "CenterCrop"):
         wrap(getattr(torchvision.transforms, name), "__init__", init)
+
+
+def _seed(torch: Any) -> None:
+    """Seed the programs that have no seed, and shift all seeds of torch by the run's "seed"."""
+
+    def init(plain: Any, *args: Any, **kwargs: Any) -> None:
+        import numpy as np
+
+        plain(*args, **kwargs)
+        # Both sides then begin with the same weights. A program's own seed mostly comes later.
+        random.seed(0)
+        np.random.seed(0)
+        torch.manual_seed(0)
+
+    wrap(torch.distributed, "init_process_group", init)
+    # Programs add the rank to their seed, so a shift by one would repeat another rank's numbers.
+    if shift := 1000 * SETTINGS.get("seed", 0):
+        wrap(torch, "manual_seed", lambda plain, seed: plain(int(seed) + shift))
+
+
+def _load_as_older_torch() -> None:
+    """For checkpoints with the program's arguments, which torch has refused since 2.6."""
+    os.environ["TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD"] = "1"
 
 
 def imagenet() -> None:
@@ -84,6 +109,7 @@ def multinode() -> None:
 
 
 def classification() -> None:
+    _load_as_older_torch()
     after_import("torch", pretend_cuda)
     after_import("torchvision", _add_to_torchvision)
 
@@ -165,6 +191,7 @@ def mae() -> None:
         wrap(kind, "forward", forward)
         pace(kind)
 
+    _load_as_older_torch()
     after_import("torch", pretend_cuda)
     after_import("timm", restore_old_names)
     after_import("models_mae", add_model)
@@ -177,6 +204,7 @@ def swin() -> None:
 
         ignore_argument(CosineLRScheduler, "__init__", "t_mul")
 
+    _load_as_older_torch()
     after_import("torch", pretend_cuda)
     after_import("timm", restore_old_names)
     after_import("models.swin_transformer", lambda module: pace(module.SwinTransformer))
@@ -194,6 +222,7 @@ def deit() -> None:
         pace(kind)
         timm.data.transforms._pil_interp = timm.data.transforms.str_to_pil_interp
 
+    _load_as_older_torch()
     after_import("torch", pretend_cuda)
     after_import("timm", add_model)
 
@@ -212,14 +241,27 @@ def lightning() -> None:
     after_import("torchvision", _shrink_crops)
 
 
+def nanogpt() -> None:
+    after_import("torch", pretend_cuda)
+    after_import("model", lambda module: pace(module.GPT))
+
+
+def diffusers() -> None:
+    if not SETTINGS.get("has_cuda"):
+        os.environ["ACCELERATE_USE_CPU"] = "true"  # the script has no flag for it
+    after_import("diffusers.models.unets.unet_2d", lambda module: pace(module.UNet2DModel))
+
+
 _PROGRAMS: list[Callable[[], None]] = [
     *(imagenet, mingpt, multinode, classification, segmentation, dit),
     *(timm, mae, swin, deit, accelerate, lightning),
+    *(nanogpt, diffusers),
 ]
 
 
 def install() -> None:
     after_import("torch", use_gloo)
+    after_import("torch", _seed)
     after_import("torch", note_steps)
     prepare = next(x for x in _PROGRAMS if x.__name__ == SETTINGS["program"])
     prepare()

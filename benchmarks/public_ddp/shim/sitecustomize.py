@@ -1,8 +1,9 @@
-"""What unequal_batches.py puts into each rank, so that a public program needs no edit.
+"""What this folder's benchmarks put into each rank, so that a public program needs no edit.
 
 It knows nothing of thinwire, and both launchers' ranks get it alike. The variable SHIM holds the
 settings as JSON: the "program", its "batch" for each rank, the "num_samples" of an epoch, the
-"sleep" of rank 0 for that batch, and the folder for the "events".
+"sleep" of rank 0 for that batch, and the folder for the "events". It may have a "seed", and
+"has_cuda" if the ranks run on the CUDA stand-in.
 """
 
 import os

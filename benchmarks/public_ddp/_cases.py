@@ -1,0 +1,157 @@
+"""The programs of slow_link.py: how each one resumes, and which file it ships.
+
+A further program needs an entry here, a function of its name in shim/_shim_programs.py, and one in
+shim/_shim_scores.py.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from public_ddp import _data
+from public_ddp._programs import PROGRAMS, Program
+
+TOP_1 = "top-1, %"
+MEAN_IOU = "mean IoU, %"
+LOSS = "loss"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Case:
+    """A program with its own means to resume.
+
+    Args:
+        flags: What its command needs besides, so that it saves in each epoch.
+        shipped: A pattern for the file that a user would take. The newest match counts.
+        checkpoint: A pattern for what it resumes from, if that isn't the shipped file.
+        resume: The flags of the resumed run, in which {checkpoint} is filled in. They are empty if
+            it finds its checkpoint itself, and None if it can't resume.
+        mixed_precision: The flags of its run on the CUDA stand-in, or None if it has no mixed
+            precision.
+        cpu: The flags of all other runs.
+        send: What thinwire gets as `--send`. A run fails unless thinwire itself names these.
+        metric: The name of what the shipped file is judged by.
+    """
+
+    program: Program
+    flags: str = ""
+    shipped: str
+    checkpoint: str = ""
+    resume: str | None = "--resume {checkpoint}"
+    mixed_precision: str | None = None
+    cpu: str = ""
+    send: tuple[str, ...] = ()
+    metric: str = TOP_1
+
+
+CASES = {
+    "imagenet": Case(program=PROGRAMS["imagenet"], shipped="checkpoint.pth.tar"),
+    "mingpt": Case(
+        program=PROGRAMS["mingpt"],
+        flags="trainer_config.save_every=1",
+        shipped="gpt_snapshot.pt",
+        resume="",
+        mixed_precision="trainer_config.use_amp=True",
+        metric=LOSS,
+    ),
+    "multinode": Case(program=PROGRAMS["multinode"], shipped="snapshot.pt", resume="", metric=LOSS),
+    "classification": Case(
+        program=replace(PROGRAMS["classification"], commit="v0.14.1"),
+        # With the defaults, the average would hardly move in so few steps.
+        flags="--model-ema-steps 1 --model-ema-decay 0.995",
+        shipped="checkpoint.pth",
+        mixed_precision="--amp",
+    ),
+    "segmentation": Case(
+        program=replace(PROGRAMS["segmentation"], commit="v0.14.1"),
+        shipped="checkpoint.pth",
+        mixed_precision="--amp",
+        metric=MEAN_IOU,
+    ),
+    "dit": Case(
+        program=PROGRAMS["dit"], shipped="results/*/checkpoints/*.pt", resume=None, metric=LOSS
+    ),
+    "timm": Case(
+        program=PROGRAMS["timm"],
+        flags="--output out --experiment tiny",
+        shipped="out/tiny/last.pth.tar",
+        mixed_precision="--amp --device cuda",
+    ),
+    "mae": Case(
+        program=PROGRAMS["mae"],
+        shipped="output_dir/checkpoint-*.pth",
+        mixed_precision="",
+        metric=LOSS,
+    ),
+    "swin": Case(
+        program=PROGRAMS["swin"],
+        shipped="output/*/default/ckpt_epoch_*.pth",
+        resume="",
+        mixed_precision="",
+    ),
+    "deit": Case(
+        program=PROGRAMS["deit"],
+        shipped="out/checkpoint.pth",
+        mixed_precision="",
+    ),
+    "accelerate": Case(
+        # cv_example.py saves nothing. This is the same training with checkpoints.
+        program=replace(
+            PROGRAMS["accelerate"],
+            title="Accelerate's `complete_cv_example.py`",
+            paths=("complete_cv_example.py",),
+            command="complete_cv_example.py --data_dir {data}",
+            write_data=_data.named_files_and_more,
+        ),
+        flags="--checkpointing_steps epoch --output_dir out",
+        shipped="out/epoch_*/model.safetensors",
+        checkpoint="out/epoch_*",
+        resume="--resume_from_checkpoint {checkpoint}",
+        mixed_precision="--mixed_precision fp16",
+        cpu="--cpu",
+    ),
+    "lightning": Case(
+        program=PROGRAMS["lightning"],
+        shipped="checkpoints/*.ckpt",
+        resume="--ckpt_path {checkpoint}",
+        mixed_precision="--trainer.precision 16-mixed",
+    ),
+    "nanogpt": Case(
+        program=Program(
+            title="nanoGPT",
+            repository="karpathy/nanoGPT",
+            commit="3adf61e1",
+            paths=("train.py", "model.py", "configurator.py"),
+            command="train.py --dataset=manual --n_layer=1 --n_head=2 --n_embd=32 --compile=False "
+            f"--block_size={_data.CONTEXT} --batch_size={{batch}} --gradient_accumulation_steps=2 "
+            "--max_iters=150 --lr_decay_iters=150 --warmup_iters=10 --learning_rate=0.005 "
+            "--eval_interval=50 --eval_iters=4 --log_interval=10",
+            write_data=_data.tokens,
+        ),
+        shipped="out/ckpt.pt",
+        resume="--init_from=resume",
+        mixed_precision="--dtype=float16",
+        cpu="--dtype=float32",
+        metric=LOSS,
+    ),
+    "diffusers": Case(
+        program=Program(
+            title="diffusers' `train_unconditional.py`",
+            repository="huggingface/diffusers",
+            commit="58eb52c080",
+            folder="examples/unconditional_image_generation",
+            paths=("train_unconditional.py",),
+            command="train_unconditional.py --train_data_dir {data}/train --output_dir out "
+            f"--model_config_name_or_path {{data}}/unet.json --resolution {_data.SIDE // 2} "
+            "--train_batch_size {batch} --num_epochs {epochs} --use_ema --learning_rate 0.005 "
+            "--lr_warmup_steps 10 --eval_batch_size 2 --ddpm_num_inference_steps 2",
+            write_data=_data.images_and_unet,
+        ),
+        flags="--checkpointing_steps 50 --save_model_epochs 1",
+        shipped="out/unet/*.safetensors",
+        checkpoint="out/checkpoint-*",
+        resume="--resume_from_checkpoint latest",
+        mixed_precision="--mixed_precision fp16",
+        metric=LOSS,
+    ),
+}

@@ -1,0 +1,202 @@
+"""Unedited public programs on two uneven hosts and a slow link, stopped and resumed.
+
+    python benchmarks/public_ddp/slow_link.py run --clones CLONES --logs LOGS
+    python benchmarks/public_ddp/slow_link.py lines PROGRAM
+    python benchmarks/public_ddp/slow_link.py table
+
+slow_link.md describes the setting and the rule. CLONES is as for unequal_batches.py, and
+CLONES/site needs these packages too:
+
+    pip install --target CLONES/site --no-deps diffusers==0.44.0 importlib-metadata zipp
+
+`run` makes torchrun's missing seeds, and thinwire's runs that are not yet stored for today's code.
+So a stopped run resumes. `lines` prints what thinwire has said in a stored run, and with `--true`
+or `--false` it stores your judgement. `table` prints the verdicts, and writes them into that page.
+
+It needs Linux, iproute2, and root or user namespaces. The hosts have no route out.
+
+`make bench` leaves this script out: it needs arguments.
+"""
+
+from __future__ import annotations
+
+import argparse
+import hashlib
+import json
+import signal
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from common._code import ROOT, measured_code
+from common._stored_rows import Row, StoredRows
+from public_ddp._cases import CASES
+from public_ddp._programs import EPOCHS
+from public_ddp._resumed_runs import DELAY, LINK, STOP_AFTER, Training, measure
+from public_ddp._runs import prepared
+from public_ddp._table import SIDES, filled
+from public_ddp._verdicts import SEEDS, Outcome, table
+
+PAGE = ROOT / "benchmarks/public_ddp/slow_link.md"
+STORED = ROOT / "benchmarks/results/slow_link.jsonl"
+EPOCH_STEPS = 50
+SLEEP = 0.08
+"""The fast rank's seconds for an optimizer step with equal batches."""
+TABLES = {"programs": False, "mixed precision": True}
+"""The page's tables, and whether their runs are on the CUDA stand-in."""
+STAGES = ("whole", "stopped", "resumed")
+
+
+def settings_of(training: Training) -> Row:
+    """What a run is stored under. torchrun's has nothing that only thinwire's run depends on."""
+    case = training.case
+    precision = case.mixed_precision if training.is_mixed else case.cpu
+    settings = {
+        "program": training.name,
+        "side": training.side,
+        "seed": training.seed,
+        "mixed": training.is_mixed,
+        "clone": case.program.revision,
+        "command": " ".join(filter(None, [case.program.command, case.flags, precision])),
+        "resume": case.resume,
+        "batch": case.program.batch,
+        "steps": EPOCHS * EPOCH_STEPS,
+        "stop": STOP_AFTER,
+    }
+    if training.side == "thinwire":
+        settings |= {"send": list(case.send), "sleep": SLEEP, "link": LINK, "delay": DELAY}
+    return settings
+
+
+def _training(name: str, side: str, seed: int = 0, is_mixed: bool = False) -> Training:
+    return Training(name=name, case=CASES[name], side=side, seed=seed, is_mixed=is_mixed)
+
+
+def _trainings(names: list[str], sides: list[str], is_mixed: bool) -> Iterator[Training]:
+    for name in names:
+        if is_mixed and CASES[name].mixed_precision is None:
+            continue
+        for side in sides:
+            # On the stand-in, torchrun only shows whether a failure is thinwire's.
+            for seed in SEEDS if side == "torchrun" and not is_mixed else SEEDS[:1]:
+                yield _training(name, side, seed, is_mixed)
+
+
+def is_missing(store: StoredRows, training: Training, code: str) -> bool:
+    """A failure under thinwire is a result. One under torchrun is a fault of the benchmark."""
+    result = store.find(settings_of(training))
+    if result is None:
+        return True
+    if training.side == "torchrun":
+        return "failure" in result
+    return result["code"] != code
+
+
+def _lines_of(result: Row) -> dict[str, list[list[str]]]:
+    return {stage: result[stage]["lines"] for stage in STAGES if stage in result}
+
+
+def _review_key(name: str, result: Row) -> Row:
+    """A judgement holds only for the very lines that were read."""
+    digest = hashlib.sha256(json.dumps(_lines_of(result)).encode()).hexdigest()
+    return {"program": name, "lines": digest[:12]}
+
+
+def stored_table(store: StoredRows, is_mixed: bool) -> str:
+    outcomes = []
+    missing = []
+    for training in _trainings(list(CASES), ["thinwire"], is_mixed):
+        result = store.find(settings_of(training))
+        if result is None:
+            missing.append(training.case)
+            continue
+        seeds = _trainings([training.name], ["torchrun"], is_mixed=False)
+        controls = list(filter(None, (store.find(settings_of(seed)) for seed in seeds)))
+        review = store.find(_review_key(training.name, result))
+        false_lines = review["false"] if review else None
+        outcomes.append(
+            Outcome(case=training.case, controls=controls, result=result, false_lines=false_lines)
+        )
+    return table(outcomes, missing)
+
+
+def run(options: argparse.Namespace) -> int:
+    """Returns 1 if a run has failed."""
+    # A shell starts a background job with Ctrl-C ignored, and the hosts would inherit that.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    store = StoredRows(options.out)
+    programs = [CASES[name].program for name in options.programs]
+    has_failed = False
+    with prepared(programs, options.clones, options.logs, EPOCH_STEPS, SLEEP) as setup:
+        for training in _trainings(options.programs, options.sides, options.mixed):
+            code = measured_code(setup.source.parent)
+            if is_missing(store, training, code["code"]):
+                result = measure(setup, training)
+                if training.side == "thinwire":
+                    result = code | result
+                store.add(settings_of(training), result)
+                print(f"{training.label}: {result.get('failure') or result['metric']}", flush=True)
+                has_failed = has_failed or "failure" in result
+    return int(has_failed)
+
+
+def review_lines(options: argparse.Namespace) -> int:
+    store = StoredRows(options.out)
+    result = store.find(settings_of(_training(options.program, "thinwire", 0, options.mixed)))
+    if result is None:
+        sys.exit(f"no run of {options.program} is stored")
+    if options.true or options.false:
+        store.add(_review_key(options.program, result), {"false": options.false})
+        return 0
+    for stage, hosts in _lines_of(result).items():
+        print(stage, {key: value for key, value in result[stage].items() if key != "lines"})
+        for host, lines in enumerate(hosts):
+            for line in lines:
+                print(f"  host{host} {line}")
+    return 0
+
+
+def write_table(options: argparse.Namespace) -> int:
+    for title, is_mixed in TABLES.items():
+        text = stored_table(StoredRows(options.out), is_mixed)
+        if options.out == STORED:
+            PAGE.write_text(filled(PAGE.read_text("utf-8"), title, text), "utf-8")
+        print(text)
+    return 0
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    commands = parser.add_subparsers(required=True, dest="command")
+    writer = commands.add_parser("table", help="print and write the tables")
+    writer.set_defaults(call=write_table)
+
+    runner = commands.add_parser("run", help="make the missing runs")
+    runner.set_defaults(call=run)
+    add = runner.add_argument
+    add("--clones", type=Path, required=True, help="the folder with the repositories")
+    add("--logs", type=Path, required=True, help="gets each host's output, and thinwire's logs")
+    add("--programs", nargs="+", choices=CASES, default=list(CASES))
+    add("--sides", nargs="+", choices=SIDES, default=list(SIDES))
+
+    reader = commands.add_parser("lines", help="print or judge thinwire's lines")
+    reader.set_defaults(call=review_lines)
+    reader.add_argument("program", choices=CASES)
+    add = reader.add_mutually_exclusive_group().add_argument
+    add("--true", action="store_true", help="store that all lines are true")
+    add("--false", action="append", default=[], metavar="WHY", help="store that a line is false")
+
+    for command in (runner, reader):
+        command.add_argument("--mixed", action="store_true", help="on the CUDA stand-in")
+    for command in (writer, runner, reader):
+        command.add_argument("--out", type=Path, default=STORED, help="the file of the stored runs")
+    options = parser.parse_args()
+    return options.call(options)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
