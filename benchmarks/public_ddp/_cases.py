@@ -154,4 +154,19 @@ CASES = {
         mixed_precision="--mixed_precision fp16",
         metric=LOSS,
     ),
+    "ultralytics": Case(
+        program=Program(
+            title="Ultralytics",
+            repository="",
+            commit="8.4.190",
+            command="{data}/yolo.py detect train model={data}/tiny.yaml data={data}/boxes.yaml "
+            f"imgsz={2 * _data.SIDE} epochs={{epochs}} batch=32 nbs=32 device=cpu plots=False "
+            "optimizer=AdamW lr0=0.005 warmup_epochs=0 mosaic=0 name=tiny exist_ok=True",
+            write_data=_data.boxes,
+            batch=16,
+        ),
+        shipped="runs/detect/tiny/weights/last.pt",
+        resume="resume=True model={checkpoint}",
+        metric="mAP50-95, %",
+    ),
 }

@@ -117,5 +117,33 @@ def images_and_unet(folder: Path, num_samples: int) -> None:
     (folder / "unet.json").write_text(json.dumps(unet), "utf-8")
 
 
+def boxes(folder: Path, num_samples: int) -> None:
+    """YOLO's layout, with a box of three classes in each image. It adds a model and a script."""
+    rng = np.random.default_rng(0)
+    side = 2 * SIDE
+    for split, count in (("train", num_samples), ("val", NUM_HELD_OUT // 4)):
+        for part in ("images", "labels"):
+            (folder / part / split).mkdir(parents=True)
+        for index in range(count):
+            width, height = rng.integers(10, 18, 2)
+            left, top = rng.integers(side - 18, size=2)
+            pixels = rng.normal(64, 20, (side, side, 3))
+            pixels[top : top + height, left : left + width, index % 3] += 128
+            image = Image.fromarray(pixels.clip(0, 255).astype(np.uint8))
+            image.save(folder / f"images/{split}/{index}.jpg")
+            box = np.array([left + width / 2, top + height / 2, width, height]) / side
+            label = " ".join(map(str, [index % 3, *box]))
+            (folder / f"labels/{split}/{index}.txt").write_text(label, "utf-8")
+    texts = {
+        "boxes.yaml": "train: images/train\nval: images/val\nnames: [red, green, blue]\n",
+        "tiny.yaml": "nc: 3\nbackbone: [[-1, 1, Conv, [8, 3, 2]], [-1, 1, Conv, [16, 3, 2]], "
+        "[-1, 1, Conv, [16, 3, 2]]]\nhead: [[[2], 1, Detect, [nc]]]\n",
+        # This is what the command `yolo` does. torchrun needs it as a script.
+        "yolo.py": "from ultralytics.cfg import entrypoint\n\nentrypoint()\n",
+    }
+    for name, content in texts.items():
+        (folder / name).write_text(content, "utf-8")
+
+
 def nothing(folder: Path, num_samples: int) -> None:
     """For a program that reads no file."""

@@ -6,8 +6,12 @@ import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-_OWN = re.compile(r"(thinwire: |not sent \(|each machine that joins ).*")
+_RANKS = r"thinwire: "
 """A script's progress bar may stand before it on the same line."""
+_LAUNCHER = r"^(error: |warning: |stopping: |not sent |each machine that joins |sending |host\d )"
+_WARNING = r"(?<=\d: )(?!(User|Future|Deprecation|PossibleUser)Warning)[A-Z][a-z]+[A-Z]\w+: "
+"""Python prints a file, a line and the warning's class. thinwire has classes of its own."""
+_OWN = re.compile(f"({_RANKS}|{_LAUNCHER}|{_WARNING}).*")
 
 
 def thinwires_lines(output: Sequence[str], places: Mapping[str, Path]) -> list[str]:

@@ -29,7 +29,8 @@ class Program:
 
     Args:
         title: Its name in the table.
-        repository: Its owner and name on GitHub.
+        repository: Its owner and name on GitHub. It is empty for an installed package, whose
+            version is then the `commit`.
         commit: The commit or tag of its files. The default is the repository's in `COMMITS`.
         folder: The repository's folder in which it runs.
         paths: What it needs of that folder. The default is everything.

@@ -85,7 +85,7 @@ def prepared(
 ) -> Iterator[Setup]:
     """Check the clones, and leave the machine's network. It exits with the reason if it can't."""
     for program in programs:
-        if not _has_commit(clones, program):
+        if program.repository and not _has_commit(clones, program):
             wanted = f"a clone of {program.repository} with commit {program.revision}"
             sys.exit(f"{clone_of(clones, program)} must be {wanted}")
     isolate()
@@ -112,8 +112,10 @@ def prepared(
 def files_of(setup: Setup, name: str, program: Program) -> Path:
     """The program's files as they were committed, whatever the clone's work tree holds."""
     folder = setup.work / name
-    if not folder.exists():
-        folder.mkdir()
+    if folder.exists():
+        return folder
+    folder.mkdir()
+    if program.repository:
         tree = f"{program.revision}:{program.folder}"
         git = ["git", "-C", clone_of(setup.clones, program), "archive", tree, *program.paths]
         subprocess.run(["tar", "-x", "-C", folder], input=subprocess.check_output(git), check=True)

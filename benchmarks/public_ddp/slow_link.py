@@ -7,7 +7,9 @@
 slow_link.md describes the setting and the rule. CLONES is as for unequal_batches.py, and
 CLONES/site needs these packages too:
 
-    pip install --target CLONES/site --no-deps diffusers==0.44.0 importlib-metadata zipp
+    pip install --target CLONES/site --no-deps diffusers==0.44.0 importlib-metadata zipp \\
+        ultralytics==8.4.190 ultralytics-thop opencv-python-headless polars polars-runtime-32 \\
+        matplotlib contourpy cycler fonttools kiwisolver pyparsing
 
 `run` makes torchrun's missing seeds, and thinwire's runs that are not yet stored for today's code.
 So a stopped run resumes. `lines` prints what thinwire has said in a stored run, and with `--true`
@@ -123,23 +125,24 @@ def stored_table(store: StoredRows, is_mixed: bool) -> str:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Returns 1 if a run has failed."""
+    """Returns 1 if a run has failed. That program's further runs are left out."""
     # A shell starts a background job with Ctrl-C ignored, and the hosts would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     store = StoredRows(options.out)
     programs = [CASES[name].program for name in options.programs]
-    has_failed = False
+    failed: list[str] = []
     with prepared(programs, options.clones, options.logs, EPOCH_STEPS, SLEEP) as setup:
         for training in _trainings(options.programs, options.sides, options.mixed):
             code = measured_code(setup.source.parent)
-            if is_missing(store, training, code["code"]):
+            if training.name not in failed and is_missing(store, training, code["code"]):
                 result = measure(setup, training)
                 if training.side == "thinwire":
                     result = code | result
                 store.add(settings_of(training), result)
                 print(f"{training.label}: {result.get('failure') or result['metric']}", flush=True)
-                has_failed = has_failed or "failure" in result
-    return int(has_failed)
+                if "failure" in result:
+                    failed.append(training.name)
+    return int(bool(failed))
 
 
 def review_lines(options: argparse.Namespace) -> int:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 import time
+from collections.abc import Callable
 from typing import Any
 
 from _shim_patching import wrap
@@ -25,8 +26,8 @@ def note(kind: str, **values: float) -> None:
         file.write(json.dumps(event) + "\n")
 
 
-def pace(model_class: type) -> None:
-    """Let each training forward pass of such a model sleep by its number of samples."""
+def pace(model_class: type, method: str = "forward", count: Callable[[Any], int] = len) -> None:
+    """Let each training pass of such a model sleep by the `count` of its first argument."""
     import torch
 
     has_begun = False
@@ -39,13 +40,13 @@ def pace(model_class: type) -> None:
                 # This sum tells a resumed run from one that has begun anew.
                 total = sum(param.detach().abs().sum().item() for param in model.parameters())
                 note("start", weights=total)
-            size = FIXED + (1 - FIXED) * len(batch) / SETTINGS["batch"]
+            size = FIXED + (1 - FIXED) * count(batch) / SETTINGS["batch"]
             seconds = SETTINGS["sleep"] * SLOWDOWNS[RANK] * size
-            note("pass", samples=len(batch), sleep=seconds, cpu=time.thread_time())
+            note("pass", samples=count(batch), sleep=seconds, cpu=time.thread_time())
             time.sleep(seconds)
         return plain(model, batch, *args, **kwargs)
 
-    wrap(model_class, "forward", forward)
+    wrap(model_class, method, forward)
 
 
 def note_steps(_: Any) -> None:

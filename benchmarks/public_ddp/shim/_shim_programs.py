@@ -252,10 +252,31 @@ def diffusers() -> None:
     after_import("diffusers.models.unets.unet_2d", lambda module: pace(module.UNet2DModel))
 
 
+def ultralytics() -> None:
+    """It counts its ranks by its GPUs, so it would train alone on a CPU or with one GPU."""
+
+    def init(plain: Any, trainer: Any, *args: Any, **kwargs: Any) -> None:
+        plain(trainer, *args, **kwargs)
+        trainer.world_size = int(os.environ["WORLD_SIZE"])
+
+    def change_trainer(module: Any) -> None:
+        wrap(module.BaseTrainer, "__init__", init)
+        module.BaseTrainer._setup_ddp = lambda _: module.dist.init_process_group("gloo")
+
+    def pace_loss(tasks: Any) -> None:
+        pace(tasks.DetectionModel, "loss", lambda batch: len(batch["img"]))
+
+    os.environ |= {"YOLO_OFFLINE": "true", "YOLO_AUTOINSTALL": "false"}
+    after_import("ultralytics.engine.trainer", change_trainer)
+    after_import("ultralytics.nn.tasks", pace_loss)
+    # It would download a font for its plots.
+    after_import("ultralytics.data.utils", lambda x: wrap(x, "check_font", lambda *_: None))
+
+
 _PROGRAMS: list[Callable[[], None]] = [
     *(imagenet, mingpt, multinode, classification, segmentation, dit),
     *(timm, mae, swin, deit, accelerate, lightning),
-    *(nanogpt, diffusers),
+    *(nanogpt, diffusers, ultralytics),
 ]
 
 

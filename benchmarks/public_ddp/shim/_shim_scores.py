@@ -154,6 +154,12 @@ def diffusers(file: str) -> torch.Tensor:
     return nn.functional.mse_loss(model.eval()(noisy, times).sample, noise)
 
 
+def ultralytics(file: str) -> torch.Tensor:
+    model = importlib.import_module("ultralytics").YOLO(file)
+    metrics = model.val(data="data/boxes.yaml", device="cpu", plots=False, verbose=False)
+    return torch.tensor(100 * metrics.box.map)
+
+
 def main() -> None:
     # A file that needs thinwire to load would be of no use to most who get it.
     sys.modules["thinwire"] = None
