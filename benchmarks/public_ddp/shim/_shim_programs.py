@@ -7,6 +7,7 @@ import math
 import os
 import random
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 from _shim_cuda import pretend_cuda, use_gloo
@@ -242,6 +243,8 @@ def lightning() -> None:
 
 
 def nanogpt() -> None:
+    if not SETTINGS.get("has_cuda"):
+        after_import("torch", lambda torch: wrap(torch.Tensor, "pin_memory", lambda _, x: x))
     after_import("torch", pretend_cuda)
     after_import("model", lambda module: pace(module.GPT))
 
@@ -263,11 +266,21 @@ def ultralytics() -> None:
         wrap(module.BaseTrainer, "__init__", init)
         module.BaseTrainer._setup_ddp = lambda _: module.dist.init_process_group("gloo")
 
+    def validate_on_cpu(module: Any) -> None:
+        """With several ranks, its last validation assumes a GPU."""
+
+        def init(plain: Any, *args: Any, **options: Any) -> None:
+            plain(*args, **options | {"device": module.torch.device("cpu")})
+
+        module.get_torch_device_backend = lambda _: SimpleNamespace(current_device=lambda: 0)
+        wrap(module.AutoBackend, "__init__", init)
+
     def pace_loss(tasks: Any) -> None:
         pace(tasks.DetectionModel, "loss", lambda batch: len(batch["img"]))
 
     os.environ |= {"YOLO_OFFLINE": "true", "YOLO_AUTOINSTALL": "false"}
     after_import("ultralytics.engine.trainer", change_trainer)
+    after_import("ultralytics.engine.validator", validate_on_cpu)
     after_import("ultralytics.nn.tasks", pace_loss)
     # It would download a font for its plots.
     after_import("ultralytics.data.utils", lambda x: wrap(x, "check_font", lambda *_: None))
