@@ -62,6 +62,17 @@ def test_who_sets_the_epoch_hears_nothing(found):
     assert not found()
 
 
+def test_a_look_at_the_first_batch_before_set_epoch_is_no_epoch(found):
+    model, optimizer = pair()
+    sampler, batches = loader()
+    with tw.distribute(model, optimizer):
+        for number in range(3):
+            next(iter(batches))  # PyTorch's tutorial prints the batch's size like this
+            sampler.set_epoch(number)
+            epoch(model, optimizer, batches)
+    assert not found()
+
+
 def test_without_shuffling_there_is_nothing_to_forget(found):
     model, optimizer = pair()
     _, batches = loader(shuffle=False)

@@ -68,7 +68,12 @@ from thinwire.loop.core._steps import GradientRules, StepAgreement, takes_local_
 from thinwire.loop.core._timing import StepTimer
 from thinwire.loop.core._unequal_lengths import AbstractJoin, start_join
 from thinwire.loop.core._unfreezing import can_unfreeze, refuse_unfreezing, take_in_unfrozen
-from thinwire.loop.data._checks import FirstBatchCheck, own_samples, watch_samplers
+from thinwire.loop.data._checks import (
+    FirstBatchCheck,
+    own_samples,
+    warn_of_repeated_orders,
+    watch_samplers,
+)
 from thinwire.loop.observer._calls import Forward, Kind, kind_of_pass
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
@@ -511,6 +516,7 @@ class Loop:
             with torch.enable_grad():
                 loss = closure()
         self._check()
+        warn_of_repeated_orders()
         if self.state is State.EXCHANGED:
             self.runner.advance(Request.STEP)
             self._count_step()

@@ -52,6 +52,8 @@ _seen: weakref.WeakKeyDictionary[DistributedSampler[Any], tuple[int, int]] = (
 )
 """The epoch and the steps at which a training last iterated over each sampler. The steps are -1
 once it has been warned of."""
+_repeated: weakref.WeakKeyDictionary[DistributedSampler[Any], int] = weakref.WeakKeyDictionary()
+"""The samplers that have begun an order again since the last step, with that order's epoch."""
 _last: weakref.ref[DataLoader[Any]] | None = None
 _trainings: list[Training] = []
 _listening = contextlib.ExitStack()
@@ -59,7 +61,7 @@ _listening = contextlib.ExitStack()
 
 def watch_samplers(training: Training) -> Callable[[], None]:
     """Warn once for each sampler that shuffles, is gone through a second time after steps were
-    taken, and has had no `set_epoch` between.
+    taken, and has had no `set_epoch` between. `warn_of_repeated_orders` gives that warning.
 
     Args:
         training: returns one loop's steps.
@@ -106,17 +108,25 @@ def _iter(plain: Callable[..., Any], sampler: DistributedSampler[Any]) -> Iterat
     if counts and sampler.shuffle:
         epoch, before = _seen.get(sampler, (None, 0))
         if epoch == sampler.epoch and 0 <= before < max(counts):
+            _repeated[sampler] = sampler.epoch
+        if epoch != sampler.epoch or before >= 0:
+            _seen[sampler] = (sampler.epoch, max(counts))
+    return plain(sampler)
+
+
+def warn_of_repeated_orders() -> None:
+    """Call it at each step. Until then, a script may only look at a batch before `set_epoch`."""
+    while _repeated:
+        sampler, epoch = _repeated.popitem()
+        if sampler.epoch == epoch:
+            _seen[sampler] = (epoch, -1)
             warnings.warn(
                 f"the DistributedSampler repeats the order of epoch {epoch} because set_epoch() "
                 "was not called, so every epoch has the same batches. Call "
                 "sampler.set_epoch(epoch) at the start of each epoch",
                 SameOrder,
-                stacklevel=4,
+                stacklevel=2,
             )
-            _seen[sampler] = (sampler.epoch, -1)
-        elif epoch != sampler.epoch or before >= 0:
-            _seen[sampler] = (sampler.epoch, max(counts))
-    return plain(sampler)
 
 
 class SameData(UserWarning):
