@@ -107,3 +107,14 @@ def test_texts_differ_in_their_alphabet_but_not_in_their_bytes_meaning(tmp_path)
         (tmp_path / name).write_text(f"a {name} " * 500)
     assert VOCABULARY in differ(Text(data=tmp_path / "x"), Text(data=tmp_path / "y"))
     assert "samples" in differ(TextBytes(data=tmp_path / "x"), TextBytes(data=tmp_path / "y"))
+
+
+def test_a_cache_of_the_samples_that_a_rank_has_read_is_no_data():
+    def after_reading(rows, labels):
+        cache = [np.full(3, row) if row in rows else None for row in range(50)]
+        return Held(labels, cache=cache)
+
+    labels = list(range(50))
+    assert not differ(after_reading([0, 2, 4], labels), after_reading([1, 3], labels))
+    assert differ(after_reading([0], labels), after_reading([0], labels[::-1]))
+    assert differ(Held([None, *labels]), Held([None, *labels[::-1]]))

@@ -118,7 +118,8 @@ def _add_dataset(data: Any, digest: _Digest, names: list[list[str]], seen: list[
             if isinstance(part, Dataset) or hasattr(part, "with_format"):
                 _add_dataset(part, digest, names, seen)
             elif _is_column(part, len(data)):
-                digest.add(part)
+                # Each rank fills a cache with its own samples, so it counts as an empty one.
+                digest.add(None if _is_cache(part) else part)
     if digest.count == before and not any(isinstance(value, _GENERATORS) for value in held):
         twin = copy.copy(data)  # files that it opens must not be inherited by loader workers
         if (read := _read(twin)).hex() == _read(twin).hex():
@@ -131,6 +132,14 @@ def _is_column(value: Any, rows: int = 0) -> bool:
     if isinstance(value, torch.Tensor | np.ndarray) or hasattr(value, "iloc"):
         return value.ndim > 0 and len(value) >= rows
     return isinstance(value, list | tuple | range) and len(value) >= rows
+
+
+def _is_cache(column: Any) -> bool:
+    """Whether it is a list of mostly None, in which a data set keeps the samples that it reads."""
+    if type(column) is not list:
+        return False
+    rows = _spread(len(column), _ROWS).tolist()
+    return 2 * sum(column[row] is None for row in rows) > len(rows)
 
 
 def _read(data: Any) -> _Digest:
