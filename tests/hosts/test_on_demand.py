@@ -11,11 +11,14 @@ from pathlib import Path
 import pytest
 import torch
 
+from thinwire._base import clock
 from thinwire.hosts._files import on_demand
 from thinwire.hosts._files.bundle import make_bundle
 from thinwire.hosts._files.leftovers import leftovers_in, removed_here
+from thinwire.run._unedited import _fetching
 from thinwire.run._unedited._fetching import FirstHostsFiles
 from thinwire.run._unedited._mailbox import Mailbox
+from thinwire.run._unedited._questions import ask
 from thinwire.run._unedited._requests import ADVICE, RECEIVED, Layout
 
 
@@ -196,6 +199,24 @@ def test_a_loop_that_looks_for_files_seldom_asks(run):
             assert not os.path.exists(f"labels/{number}.txt")
         run.files.on_training()
     assert run.store.add("thinwire/files/count", 0) < 100
+
+
+def test_the_wait_for_an_answer_is_no_part_of_a_step(run, monkeypatch):
+    """nanoGPT opens its data in each step. On a slow link, `auto` took the joiner for slower."""
+    elapsed = [0]
+
+    def ask_slowly(*question):
+        elapsed[0] += 10**9
+        return ask(*question)
+
+    run.start(own={"data/train.bin": "1"})
+    run.files.on_training()
+    monkeypatch.setattr(_fetching, "ask", ask_slowly)
+    monkeypatch.setattr(clock, "perf_counter_ns", lambda: elapsed[0])
+    monkeypatch.setattr(clock, "_state", (0, None))
+    assert Path("data/train.bin").read_text() == "1"
+    assert elapsed[0] > 0
+    assert clock.now() == 0
 
 
 def test_shutil_still_copies_a_files_status(run):

@@ -30,7 +30,7 @@ from typing import Any
 
 import msgspec
 
-from thinwire._base import log
+from thinwire._base import clock, log
 from thinwire._base.files import write_whole
 from thinwire._base.importing import when_imported
 from thinwire._base.observing import tell
@@ -458,9 +458,12 @@ class FirstHostsFiles:
 
     @waits_for_ranks
     def _ask(self, *question: Any) -> bytes:
-        if self._store is None:
-            self._store = self._connect()
-        return ask(self._store, TOPIC, question, _PATIENCE) or b""
+        # A question takes several round trips, and a loop that opens a file in each step asks in
+        # its first steps. Those are the ones by which `auto` and the shares judge this host.
+        with clock.setting_up():
+            if self._store is None:
+                self._store = self._connect()
+            return ask(self._store, TOPIC, question, _PATIENCE) or b""
 
     @contextlib.contextmanager
     def _asking(self) -> Iterator[None]:
