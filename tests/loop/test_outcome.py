@@ -109,6 +109,13 @@ def test_a_silent_link_doesnt_credit_the_other_host_with_all_the_work():
     assert "a does 50 %" in progress_line(11, 0, 0.0, [Host("a", [own]), Host("b", [other])], 0)
 
 
+def test_one_hosts_set_up_doesnt_pair_its_work_with_the_others_earlier_work():
+    joiner = rank(10, 1, 10)
+    joiner.setup = 20.0
+    own, other = aligned([rank(30, 1, 30), joiner], 0, [rank(10, 1, 10), rank(20, 1, 20)])
+    assert "a does 75 %" in progress_line(30, 0, 0.0, [Host("a", [own]), Host("b", [other])], 0)
+
+
 def test_planning_is_no_part_of_a_machines_time_alone_and_a_servers_bytes_count():
     comm = mock.Mock(rank=0, size=1, hosts=None, meter=Meter(), lost=(), now=lambda: seconds)
     server = SimpleNamespace(sent=10**12)

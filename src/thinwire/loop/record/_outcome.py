@@ -35,6 +35,7 @@ class Counters(msgspec.Struct, kw_only=True):
         samples: that it has trained on. A stage of a split counts its share of each sample.
         steps: of its own optimizer.
         elapsed: seconds.
+        setup: the seconds of thinwire's set-up, which `elapsed` leaves out.
         busy: those seconds in which it did what it would also do alone.
         first_samples, first_busy: the same for the first step.
         sent: bytes, by the method and by torch's group on the wire.
@@ -44,11 +45,17 @@ class Counters(msgspec.Struct, kw_only=True):
     samples: float = 0.0
     steps: int = 0
     elapsed: float = 0.0
+    setup: float = 0.0
     busy: float = 0.0
     first_samples: float = 0.0
     first_busy: float = 0.0
     sent: int = 0
     final: bool = False
+
+    @property
+    def wall_time(self) -> float:
+        """Seconds with the set-up. One rank's set-up may take long, while the others train."""
+        return self.elapsed + self.setup
 
     @property
     def rate_alone(self) -> float:
@@ -68,6 +75,11 @@ class Host:
     def rate(self) -> float:
         """Samples a second in this run."""
         return sum(rank.samples / rank.elapsed for rank in self.ranks if rank.elapsed)
+
+    @property
+    def wall_rate(self) -> float:
+        """Samples a second, if the set-up counts too."""
+        return sum(rank.samples / rank.wall_time for rank in self.ranks if rank.elapsed)
 
     @property
     def waiting(self) -> float:
@@ -93,8 +105,8 @@ def aligned(counters: Sequence[Counters], rank: int, history: Iterable[Counters]
 
     After a silent link, its own would hold the whole pause, and the others' none of it.
     """
-    oldest = min((other.elapsed for other in counters if other.elapsed), default=0.0)
-    own = min([counters[rank], *history], key=lambda earlier: abs(earlier.elapsed - oldest))
+    oldest = min((other.wall_time for other in counters if other.elapsed), default=0.0)
+    own = min([counters[rank], *history], key=lambda earlier: abs(earlier.wall_time - oldest))
     return [*counters[:rank], own, *counters[rank + 1 :]]
 
 
@@ -107,6 +119,7 @@ def since(counters: Sequence[Counters], earlier: Sequence[Counters]) -> list[Cou
         Counters(
             samples=now.samples - then.samples,
             elapsed=now.elapsed - then.elapsed,
+            setup=now.setup - then.setup,
             busy=now.busy - then.busy,
         )
         if now.elapsed
@@ -145,7 +158,7 @@ def progress_line(
         text += f", loss {loss:.4g}"
     if len(hosts) > 1:  # a single host has nobody to be compared with
         host = hosts[own]
-        share = percent_words(host.rate / (sum(other.rate for other in hosts) or 1.0))
+        share = percent_words(host.wall_rate / (sum(other.wall_rate for other in hosts) or 1.0))
         text += f"; {host.name} does {share} and waits {percent_words(host.waiting)}"
     return text
 

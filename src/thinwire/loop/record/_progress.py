@@ -221,6 +221,7 @@ class Progress:
         own, (now, lost) = self._counters[self._comm.rank], self._clock()
         own.steps += 1
         own.elapsed = now - self._start[0]
+        own.setup = clock.setup_seconds() - self._setup_before
         own.busy = own.elapsed - (lost - self._start[1])
         if self._first_step is None:
             self._first_step = step, own.elapsed
