@@ -161,7 +161,7 @@ CASES = {
             commit="8.4.190",
             command="{data}/yolo.py detect train model={data}/tiny.yaml data={data}/boxes.yaml "
             f"imgsz={2 * _data.SIDE} epochs={{epochs}} batch=32 nbs=32 device=cpu plots=False "
-            "optimizer=AdamW lr0=0.005 warmup_epochs=0 mosaic=0 name=tiny exist_ok=True",
+            "optimizer=AdamW lr0=0.005 warmup_epochs=0 mosaic=0 name=tiny exist_ok=True seed=0",
             write_data=_data.boxes,
             batch=16,
         ),

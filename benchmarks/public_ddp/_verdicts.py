@@ -125,3 +125,19 @@ def table(outcomes: Sequence[Outcome], missing: Sequence[Case]) -> str:
         f"Right: {num_right} of {len(outcomes)}. In {num_by_speed}, the fast rank got at least "
         f"{100 * BY_SPEED:.0f} % of the samples. thinwire ran at commit {commits}.{not_run}"
     )
+
+
+def earlier_failures(outcomes: Sequence[Outcome]) -> str:
+    """A list of the wrong ones among runs that a later run has followed."""
+    items = []
+    for outcome in outcomes:
+        verdict = verdict_of(outcome)
+        if verdict.startswith("wrong"):
+            title = outcome.case.program.title
+            metric = _figure(outcome.result, "metric") or "no metric"
+            items.append(
+                f"* {title} had {metric} at commit {outcome.result['commit']}, and was {verdict}."
+            )
+    if not items:
+        return ""
+    return "These runs with older code are stored too:\n\n" + "\n".join(items)

@@ -39,7 +39,7 @@ from public_ddp._programs import EPOCHS
 from public_ddp._resumed_runs import DELAY, LINK, STOP_AFTER, Training, measure
 from public_ddp._runs import prepared
 from public_ddp._table import SIDES, filled
-from public_ddp._verdicts import SEEDS, Outcome, table
+from public_ddp._verdicts import SEEDS, Outcome, earlier_failures, table
 
 PAGE = ROOT / "benchmarks/public_ddp/slow_link.md"
 STORED = ROOT / "benchmarks/results/slow_link.jsonl"
@@ -106,22 +106,32 @@ def _review_key(name: str, result: Row) -> Row:
     return {"program": name, "lines": digest[:12]}
 
 
+def _outcomes(store: StoredRows, training: Training) -> Iterator[Outcome]:
+    """One for each stored run, the latest last."""
+    seeds = _trainings([training.name], ["torchrun"], is_mixed=False)
+    controls = list(filter(None, (store.find(settings_of(seed)) for seed in seeds)))
+    for row in store.rows():
+        if row["settings"] == settings_of(training):
+            review = store.find(_review_key(training.name, row["result"]))
+            yield Outcome(
+                case=training.case,
+                controls=controls,
+                result=row["result"],
+                false_lines=review["false"] if review else None,
+            )
+
+
 def stored_table(store: StoredRows, is_mixed: bool) -> str:
-    outcomes = []
+    latest = []
+    earlier = []
     missing = []
     for training in _trainings(list(CASES), ["thinwire"], is_mixed):
-        result = store.find(settings_of(training))
-        if result is None:
+        outcomes = list(_outcomes(store, training))
+        if not outcomes:
             missing.append(training.case)
-            continue
-        seeds = _trainings([training.name], ["torchrun"], is_mixed=False)
-        controls = list(filter(None, (store.find(settings_of(seed)) for seed in seeds)))
-        review = store.find(_review_key(training.name, result))
-        false_lines = review["false"] if review else None
-        outcomes.append(
-            Outcome(case=training.case, controls=controls, result=result, false_lines=false_lines)
-        )
-    return table(outcomes, missing)
+        latest += outcomes[-1:]
+        earlier += outcomes[:-1]
+    return "\n\n".join(filter(None, [table(latest, missing), earlier_failures(earlier)]))
 
 
 def run(options: argparse.Namespace) -> int:

@@ -262,9 +262,17 @@ def ultralytics() -> None:
         plain(trainer, *args, **kwargs)
         trainer.world_size = int(os.environ["WORLD_SIZE"])
 
+    def start_group(_: Any) -> None:
+        import torch
+
+        # It derives its sampler's seed from its own seed of torch, which `_seed` would replace.
+        seed = torch.initial_seed()
+        torch.distributed.init_process_group("gloo")
+        torch.default_generator.manual_seed(seed)
+
     def change_trainer(module: Any) -> None:
         wrap(module.BaseTrainer, "__init__", init)
-        module.BaseTrainer._setup_ddp = lambda _: module.dist.init_process_group("gloo")
+        module.BaseTrainer._setup_ddp = start_group
 
     def validate_on_cpu(module: Any) -> None:
         """With several ranks, its last validation assumes a GPU."""
