@@ -147,3 +147,9 @@ def test_a_project_above_the_working_folder_keeps_its_layout(project, monkeypatc
 def test_a_plain_project_is_listed_in_a_line_that_shows_an_odd_file(project):
     project({"t.py": "Clips('c')", **{f"c/{n}.wav": "" for n in range(99)}, "c/diary.txt": ""})
     assert announcement(for_ranks(), "b") == ["b gets 101 files, 10 B: c/*.wav, c/diary.txt, t.py"]
+
+
+def test_no_line_calls_a_checkpoint_unsent_that_follows_on_demand(project):
+    project({"t.py": "", "out/checkpoint.pth": STATE, "out/log.txt": ""})
+    bundle = for_ranks("--output_dir", "out", "--resume", "out/checkpoint.pth")
+    assert (data_of(bundle), bundle.remarks) == (set(), [])

@@ -92,7 +92,7 @@ def test_the_weights_of_a_script_that_trains_on_are_rescued_and_ctrl_c_ends_it(p
     a, b = training(pc, "ignores", "ashl")
     a.wait_for("(?m)^training")
     a.process.terminate()
-    a.wait_for("the script has not saved, so the weights of Linear are saved")
+    a.wait_for("the script has not saved since, so the weights of Linear are saved")
     a.process.send_signal(signal.SIGINT)
     a.ends_with(130)
     b.ends_with(1, "was stopped by SIGTERM")

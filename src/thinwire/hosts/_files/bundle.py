@@ -291,6 +291,7 @@ class _Collector:
         if self._for_ranks:
             inputs = [(text, file) for text, file in imports.texts if self._uses.may_be_input(text)]
             named = [x for x in named_in_code(inputs, self._selection) if not self._follows(x)]
+            self._selection.deferred.update(filter(self._follows, self._selection.left_out))
         elif imports.outputs and named:
             inputs = [text for text in imports.texts if text not in imports.outputs]
             named = named_in_code(inputs, self._selection)

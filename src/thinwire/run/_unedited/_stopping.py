@@ -26,7 +26,7 @@ _LINGER = 5.0
 """Seconds for the method's end. Until then a slower rank can finish its step and save. But a rank
 that was stopped at another step may never come."""
 
-_WHY = "the run was stopped, and the script has not saved"
+_WHY = "the run was stopped, and the script has not saved since"
 
 
 class Stopping:
