@@ -13,7 +13,8 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler, Subset
 
 import thinwire as tw
 from thinwire.errors import InputError
-from thinwire.run._unedited._agreement import compare_ranks, source_of
+from thinwire.run._unedited._agreement import Facts, compare_ranks, source_of
+from thinwire.run._unedited._starting import describe_change
 
 X = torch.randn(400, 3, generator=torch.Generator().manual_seed(0))
 ROWS = [(x, number % 4) for number, x in enumerate(X[:200])]
@@ -142,3 +143,11 @@ def test_a_scripts_own_numbering_is_compared_without_reading_its_stream(monkeypa
     stream = torch.utils.data.ChainDataset([])
     with pytest.raises(InputError, match="'a' in the script's stoi has the number 0 on rank 0"):
         compared(stream, stream, divided=False, on_rank=number)
+
+
+@pytest.mark.parametrize(("drop_last", "count"), [(False, "3 batches"), (True, "about 3 batches")])
+def test_an_epoch_that_may_leave_samples_out_gets_no_exact_length(drop_last, count):
+    data = range(20)
+    loader = DataLoader(data, 4, sampler=DistributedSampler(data, 2, 0), drop_last=drop_last)
+    facts = Facts(division=source_of(loader, 2).division, length=len(data))
+    assert f"An epoch has {count} instead of 5" in describe_change([facts] * 2, None)

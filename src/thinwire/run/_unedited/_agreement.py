@@ -54,6 +54,7 @@ class Division(msgspec.Struct, kw_only=True, frozen=True):
         splits_batches: Whether the ranks divide the script's batch, and don't take one each.
         seed: The seed of the order, where each rank draws that order by itself.
         batch: The script's batch size, or 0 if it is unknown.
+        may_drop: Whether an epoch may leave samples out, by `drop_last` or a sampler of its own.
     """
 
     divided: bool = False
@@ -61,6 +62,7 @@ class Division(msgspec.Struct, kw_only=True, frozen=True):
     splits_batches: bool = False
     seed: str = ""
     batch: int = 0
+    may_drop: bool = False
 
 
 @dataclass(frozen=True)
@@ -103,6 +105,8 @@ def source_of(loader: Any, size: int) -> Source:
         splits_batches=splits,
         seed=str(seed),
         batch=batch if isinstance(batch, int) else 0,
+        may_drop=any(getattr(part, "drop_last", False) is True for part in (sampler, batches))
+        or (by_samples and not isinstance(sampler, DistributedSampler)),
     )
     return Source(dataset, division, _own_collate(loader))
 

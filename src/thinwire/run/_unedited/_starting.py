@@ -249,7 +249,9 @@ def describe_change(ranks: Sequence[Facts], schedule: Schedule | None) -> str:
     elif first.division.divided and first.length and all(batches):
         alone = -(-first.length // batches[0])
         together = -(-first.length // (batches[0] * count))
-        text += f". An epoch has {together} {'steps' if schedule else 'batches'} instead of {alone}"
+        about = "about " if first.division.may_drop else ""
+        unit = "steps" if schedule else "batches"
+        text += f". An epoch has {about}{together} {unit} instead of {alone}"
     else:
         text += ". If the script takes a fixed number of steps, it does not end sooner"
     if schedule is not None or "accelerate.accelerator" in sys.modules:
