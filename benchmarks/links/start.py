@@ -27,7 +27,8 @@ from common.netns import Lab, why_not
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "plain_ddp.py"
 LAST_OF_STEP = "    schedule.step()\n"
-NOTE = "    if schedule.last_epoch == 1:\n        print('STEPPED', time.time(), flush=True)\n"
+# In one write, since both hosts print to one file.
+NOTE = "    if schedule.last_epoch == 1:\n        os.write(1, b'STEPPED %f ' % time.time())\n"
 
 WAITING = 8.0
 """Seconds that the first host's user needs to walk to the second PC."""
@@ -42,6 +43,8 @@ def seconds_to_first_step(lab: Lab, launcher: str, folder: Path) -> float:
     env["RES_OPTIONS"] = "attempts:0"  # or torch's store waits for a name server that isn't there
     homes = [Path(tempfile.mkdtemp(dir=folder)) for _ in range(2)]
     script = EXAMPLE.read_text().replace(LAST_OF_STEP, LAST_OF_STEP + NOTE)
+    if launcher == "torchrun":
+        script += "os._exit(0)\n"  # now and then, a thread of gloo aborts a process that is ending
     for home in homes if launcher == "torchrun" else homes[:1]:
         (home / "train.py").write_text(script)
 

@@ -79,7 +79,9 @@ def test_the_seeds_draw_every_habit_in_a_script_that_compiles():
 @pytest.mark.parametrize("habits", drawn(), ids="+".join)
 def test_a_stopped_and_resumed_script_ships_what_ddp_ships(pc, tmp_path, habits):
     write_project(ddp := tmp_path / "ddp", habits)
-    torchrun = "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", "train.py"
+    # Now and then, a thread of gloo aborts a process that is ending.
+    (ddp / "main.py").write_text("import os, train; os._exit(0)")
+    torchrun = "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", "main.py"
     env = os.environ | variables(tmp_path / "ddp's notes", 0)
     subprocess.run([sys.executable, *torchrun], cwd=ddp, env=env, check=True)
 

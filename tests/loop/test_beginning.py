@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import io
+import os
 import time
 import warnings
 
@@ -45,6 +46,7 @@ def disconnect_together(folder, comm, error):
 
 def started(rank, size, folder):
     _equalize.PIECE, found = 16_000, []
+    os.environ["THINWIRE_VERBOSE"] = "1"  # so short a transfer has no line otherwise
     for differs in (False, rank == 2):
         model, said = network(), io.StringIO()
         model[0].weight.data = (model[0].weight.data + differs).T.contiguous().T

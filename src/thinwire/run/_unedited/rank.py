@@ -272,6 +272,7 @@ class _Watch:
         self._spec = MethodSpec.parse(request.method or "auto")
         self.started, self._steps, self._pid = False, 0, os.getpid()
         self._updates = 0
+        self._has_own_exchange = False
         self.rescue = Rescue(mailbox, report.close)
         self.stopping = Stopping(mailbox, self.rescue)
         self._start = Start(program.arguments, request.quiet)
@@ -284,7 +285,7 @@ class _Watch:
             *watch_updates(self._on_update),
         ]
         if self._spec.name == "auto":
-            self._watching += OwnExchange(leave_to_script).stops
+            self._watching += OwnExchange(self._on_own_exchange).stops
         for name in ("spawn", "start_processes"):
             substitute(f"torch.multiprocessing.{name}", self._refuse_spawn)
         keep_launchers_here()
@@ -348,7 +349,11 @@ class _Watch:
             return method_name(trainings[0].method)
         if isinstance(model, nn.parallel.DistributedDataParallel):
             return "DDP"
-        return "a split model" if self._spec.name == SPLIT else "its own exchange"
+        return "its own exchange" if self._has_own_exchange else "a split model"
+
+    def _on_own_exchange(self) -> None:
+        self._has_own_exchange = True
+        leave_to_script()
 
     def check_batches(self) -> None:
         """The script has ended well, so make sure that it hasn't stopped at an unequal batch."""
