@@ -28,9 +28,7 @@ from types import FrameType
 from thinwire._base.system.files import appending, open_descriptor
 from thinwire.run._file_accesses import Access, Kind, listed, place_in, watch_files
 from thinwire.run._unedited._mailbox import Mailbox
-
-ASIDE = ".set-aside"
-"""Scripts don't look into a hidden folder, and no host sends or compares this one."""
+from thinwire.run._unedited._requests import SET_ASIDE
 
 _DOWNLOADS = re.compile(r"download|urlretrieve|extract_(archive|member)|://|\b(tar|unzip)\b")
 """Is searched in the names of the calling functions, and in a command line."""
@@ -179,7 +177,7 @@ def set_aside(mailbox: Mailbox, folder: Path) -> list[str]:
         The lines that tell the user.
     """
     folder = Path(os.path.realpath(folder))
-    target = folder / ASIDE / time.strftime("first-attempt-%Y%m%d-%H%M%S")
+    target = folder / SET_ASIDE / time.strftime("first-attempt-%Y%m%d-%H%M%S")
     moved = []
     lines = []
     for tree in _results(mailbox, folder):

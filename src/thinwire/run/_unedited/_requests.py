@@ -29,6 +29,7 @@ RECEIVED = ".thinwire-received.json"
 """Marks a folder as a joiner's own, and lists the files that were sent into it."""
 
 SET_ASIDE = ".set-aside"
+"""Scripts don't look into a hidden folder, and no host sends or compares this one."""
 
 PIECE = 4 << 20
 """torch's store takes values of up to 8 MB."""
