@@ -1,48 +1,24 @@
-"""The programs of slow_link.py: how each one resumes, and which file it ships.
+"""The programs of slow_link.py.
 
-A further program needs an entry here, a function of its name in shim/_shim_programs.py, and one in
-shim/_shim_scores.py.
+A further program is two files of its name: further/_NAME.py has its `CASE` and writes its data, and
+shim/_shim_for_NAME.py has `prepare()`, which makes it small, and `score(file)`.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+import importlib
+from dataclasses import replace
+from pathlib import Path
 
 from public_ddp import _data
+from public_ddp._case import LOSS, MEAN_IOU, Case
 from public_ddp._programs import PROGRAMS, Program
 
-TOP_1 = "top-1, %"
-MEAN_IOU = "mean IoU, %"
-LOSS = "loss"
-
-
-@dataclass(frozen=True, kw_only=True)
-class Case:
-    """A program with its own means to resume.
-
-    Args:
-        flags: What its command needs besides, so that it saves in each epoch.
-        shipped: A pattern for the file that a user would take. The newest match counts.
-        checkpoint: A pattern for what it resumes from, if that isn't the shipped file.
-        resume: The flags of the resumed run, in which {checkpoint} is filled in. They are empty if
-            it finds its checkpoint itself, and None if it can't resume.
-        mixed_precision: The flags of its run on the CUDA stand-in, or None if it has no mixed
-            precision.
-        cpu: The flags of all other runs.
-        send: What thinwire gets as `--send`. A run fails unless thinwire itself names these.
-        metric: The name of what the shipped file is judged by.
-    """
-
-    program: Program
-    flags: str = ""
-    shipped: str
-    checkpoint: str = ""
-    resume: str | None = "--resume {checkpoint}"
-    mixed_precision: str | None = None
-    cpu: str = ""
-    send: tuple[str, ...] = ()
-    metric: str = TOP_1
-
+UNSEEN = (
+    *("yolov5", "mmengine", "open_clip", "detection", "lora", "galore"),
+    *("sentence_transformers", "speechbrain", "lerobot", "dpo", "ignite", "monai"),
+)
+"""The programs that `run` had never met, in the order of slow_link.md's list."""
 
 CASES = {
     "imagenet": Case(program=PROGRAMS["imagenet"], shipped="checkpoint.pth.tar"),
@@ -169,4 +145,8 @@ CASES = {
         resume="resume=True model={checkpoint}",
         metric="mAP50-95, %",
     ),
+}
+CASES |= {
+    file.stem[1:]: importlib.import_module(f"public_ddp.further.{file.stem}").CASE
+    for file in sorted(Path(__file__).with_name("further").glob("_*.py"))
 }

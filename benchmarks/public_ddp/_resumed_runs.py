@@ -22,7 +22,7 @@ from common._processes import Launch, Process
 from common._stored_rows import Row
 from common.netns import Lab
 from public_ddp import _runs
-from public_ddp._cases import Case
+from public_ddp._case import Case
 from public_ddp._figures import read_events, start_of
 from public_ddp._lines import is_named, thinwires_lines
 from public_ddp._runs import RunError, Setup
@@ -211,7 +211,7 @@ class _Hosts:
         """The files' metrics, from one process that has neither a launcher nor thinwire."""
         name = self.training.name
         variables = _runs.environment_of(self.setup, name, self.training.case.program, self.folder)
-        command = [sys.executable, _runs.SHIM / "_shim_scores.py", *files]
+        command = [sys.executable, _runs.SHIM / "_shim_scoring.py", *files]
         scoring = subprocess.run(
             command, cwd=self.project, env=variables | {"RANK": "0"}, capture_output=True, text=True
         )

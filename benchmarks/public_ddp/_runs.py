@@ -125,10 +125,11 @@ def files_of(setup: Setup, name: str, program: Program) -> Path:
 
 def data_of(setup: Setup, program: Program) -> Path:
     num_samples = program.num_samples(setup.epoch_steps)
-    folder = setup.work / f"{program.write_data.__name__}-{num_samples}"
+    write = program.write_data
+    folder = setup.work / f"{write.__module__}.{write.__name__}-{num_samples}"
     if not folder.exists():
         folder.mkdir()
-        program.write_data(folder, num_samples)
+        write(folder, num_samples)
     return folder
 
 
@@ -158,7 +159,9 @@ def environment_of(
         "events": str(events),
         **settings,
     }
-    path = os.pathsep.join(map(str, (SHIM, setup.source, setup.clones / "site")))
+    # A program's own packages would change what other programs find, or clash with theirs.
+    sites = (setup.clones / f"site-{name}", setup.clones / "site")
+    path = os.pathsep.join(map(str, (SHIM, setup.source, *sites)))
     state = setup.logs / "state"  # thinwire writes the details of an error there
     own = {"SHIM": json.dumps(shim), "PYTHONPATH": path, "XDG_STATE_HOME": str(state)}
     return os.environ | ENVIRONMENT | own

@@ -8,7 +8,7 @@ from statistics import median
 
 from common._stored_rows import Row
 from common._tables import markdown
-from public_ddp._cases import LOSS, Case
+from public_ddp._case import LOSS, Case
 from public_ddp._lines import choice_of
 from public_ddp._table import BY_SPEED
 

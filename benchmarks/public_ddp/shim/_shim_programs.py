@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import importlib
 import math
 import os
 import random
@@ -305,5 +306,8 @@ def install() -> None:
     after_import("torch", use_gloo)
     after_import("torch", _seed)
     after_import("torch", note_steps)
-    prepare = next(x for x in _PROGRAMS if x.__name__ == SETTINGS["program"])
+    name = SETTINGS["program"]
+    prepare = next((x for x in _PROGRAMS if x.__name__ == name), None)
+    if prepare is None:
+        prepare = importlib.import_module(f"_shim_for_{name}").prepare
     prepare()

@@ -1,8 +1,5 @@
-"""Loads a program's shipped files without thinwire, and prints their metrics on held-out data.
+"""The metrics of the programs' shipped files on held-out data, for _shim_scoring.py.
 
-    python _shim_scores.py FILE...
-
-It runs in the program's folder, with the shim's variables, so that it finds the same tiny model.
 Each function has its program's name, and gets one file.
 """
 
@@ -10,15 +7,12 @@ from __future__ import annotations
 
 import importlib
 import json
-import os
-import sys
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
 from _shim_models import Autoencoder, Classifier, Segmenter, points
-from _shim_pace import SETTINGS
 from PIL import Image
 from torch import nn
 
@@ -158,20 +152,3 @@ def ultralytics(file: str) -> torch.Tensor:
     model = importlib.import_module("ultralytics").YOLO(file)
     metrics = model.val(data="data/boxes.yaml", device="cpu", plots=False, verbose=False)
     return torch.tensor(100 * metrics.box.map)
-
-
-def main() -> None:
-    # A file that needs thinwire to load would be of no use to most who get it.
-    sys.modules["thinwire"] = None
-    sys.path.insert(0, os.getcwd())
-    score = globals()[SETTINGS["program"]]
-    metrics = []
-    for file in sys.argv[1:]:
-        torch.manual_seed(0)  # all files get the same noise and masks
-        with torch.no_grad():
-            metrics.append(round(score(file).item(), 5))
-    print(json.dumps(metrics))
-
-
-if __name__ == "__main__":
-    main()

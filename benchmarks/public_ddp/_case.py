@@ -1,0 +1,39 @@
+"""What slow_link.py must know of a program: how it resumes, and which file it ships."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from public_ddp._programs import Program
+
+TOP_1 = "top-1, %"
+MEAN_IOU = "mean IoU, %"
+LOSS = "loss"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Case:
+    """A program with its own means to resume.
+
+    Args:
+        flags: What its command needs besides, so that it saves in each epoch.
+        shipped: A pattern for the file that a user would take. The newest match counts.
+        checkpoint: A pattern for what it resumes from, if that isn't the shipped file.
+        resume: The flags of the resumed run, in which {checkpoint} is filled in. They are empty if
+            it finds its checkpoint itself, and None if it can't resume.
+        mixed_precision: The flags of its run on the CUDA stand-in, or None if it has no mixed
+            precision.
+        cpu: The flags of all other runs.
+        send: What thinwire gets as `--send`. A run fails unless thinwire itself names these.
+        metric: The name of what the shipped file is judged by.
+    """
+
+    program: Program
+    flags: str = ""
+    shipped: str
+    checkpoint: str = ""
+    resume: str | None = "--resume {checkpoint}"
+    mixed_precision: str | None = None
+    cpu: str = ""
+    send: tuple[str, ...] = ()
+    metric: str = TOP_1
