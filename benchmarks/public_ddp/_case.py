@@ -25,6 +25,8 @@ class Case:
             precision.
         cpu: The flags of all other runs.
         send: What thinwire gets as `--send`. A run fails unless thinwire itself names these.
+        start_folder: The subfolder of its files in which the first host's command is typed.
+        python_path: What the program's manual puts first on PYTHONPATH for that command.
         metric: The name of what the shipped file is judged by.
     """
 
@@ -36,4 +38,6 @@ class Case:
     mixed_precision: str | None = None
     cpu: str = ""
     send: tuple[str, ...] = ()
+    start_folder: str = ""
+    python_path: str = ""
     metric: str = TOP_1

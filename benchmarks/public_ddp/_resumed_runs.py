@@ -144,10 +144,18 @@ class _Hosts:
         disk = self.folder / f"disk{host}"
         (disk / stage).mkdir()
         command = [sys.executable, "-m", *words]
+        case = self.training.case
+        folder = _FOLDERS[host]
+        variables = self._environment(stage)
+        # A joiner's user knows nothing of the program.
+        if host == 0:
+            folder = os.path.join(folder, case.start_folder)
+            if case.python_path:
+                variables["PYTHONPATH"] = case.python_path + os.pathsep + variables["PYTHONPATH"]
         launch = Launch(
-            words=on_disk(disk, self.setup.work, _FOLDERS[host], command),
+            words=on_disk(disk, self.setup.work, folder, command),
             folder=disk,
-            env=self._environment(stage),
+            env=variables,
             log=self.setup.logs / f"{self.training.label}-{stage}-host{host}.log",
             popen=functools.partial(self.lab.start_on, host, process_group=0),
         )
