@@ -267,7 +267,9 @@ def _train(hosts: _Hosts) -> None:
     _run_and_stop(hosts)
     checkpoint = hosts.newest(case.checkpoint or case.shipped).relative_to(hosts.project)
     hosts.result["checkpoint"] = str(checkpoint)
-    early_file = Path(shutil.copy(hosts.newest(case.shipped), hosts.folder))
+    shipped = hosts.newest(case.shipped)
+    copy = shutil.copytree if shipped.is_dir() else shutil.copy
+    early_file = Path(copy(shipped, hosts.folder / shipped.name))
     _run_to_the_end(hosts, "resumed", case.resume.format(checkpoint=shlex.quote(str(checkpoint))))
     metrics = hosts.score([early_file, hosts.newest(case.shipped)])
     hosts.result["metric_at_stop"], hosts.result["metric"] = metrics
