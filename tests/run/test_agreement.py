@@ -150,4 +150,13 @@ def test_an_epoch_that_may_leave_samples_out_gets_no_exact_length(drop_last, cou
     data = range(20)
     loader = DataLoader(data, 4, sampler=DistributedSampler(data, 2, 0), drop_last=drop_last)
     facts = Facts(division=source_of(loader, 2).division, length=len(data))
-    assert f"An epoch has {count} instead of 5" in describe_change([facts] * 2, None)
+    assert f"An epoch has {count}" in describe_change([facts] * 2, None)
+
+
+def test_a_script_that_may_have_divided_its_batch_is_not_told_that_it_grows(monkeypatch):
+    monkeypatch.delitem(sys.modules, "accelerate.accelerator", raising=False)
+    data = range(20)
+    loader = DataLoader(data, 4, sampler=DistributedSampler(data, 2, 0))
+    facts = Facts(division=source_of(loader, 2).division, length=len(data))
+    text = describe_change([facts] * 2, None)
+    assert text.endswith("their batches have 8 samples together. An epoch has 3 batches")

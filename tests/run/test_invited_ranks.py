@@ -106,7 +106,7 @@ report(listings=listings, before=before, during=during, waits=waits)
     pairs = zip(first["during"], second["during"], strict=True)
     assert [a == b for a, b in pairs] == [False, False, True]  # the script has seeded the last
     assert first["waits"] == [830, 86400]
-    assert "grows from 4 to 8 samples. An epoch has 4 batches instead of 8" in output
+    assert "have 8 samples together. An epoch has 4 batches\n" in output
     assert "Warning" not in output
 
 

@@ -239,8 +239,13 @@ def describe_change(ranks: Sequence[Facts], schedule: Schedule | None) -> str:
     if first.division.splits_batches:
         return f"the {count} ranks divide each batch, so the batch and the steps stay as they are"
     text = f"each of the {count} ranks takes a batch of its own"
-    if all(batches):
+    # A script that sets DDP up by itself may have divided a global batch by the number of ranks. So
+    # nothing is known of what it would do alone.
+    has_framework = schedule is not None or "accelerate.accelerator" in sys.modules
+    if all(batches) and has_framework:
         text += f", so the batch grows from {batches[0]} to {sum(batches)} samples"
+    elif all(batches):
+        text += f", so their batches have {sum(batches)} samples together"
     if schedule is not None and schedule.fixed_steps:
         text += (
             f". The script's {first.steps} steps stay, so it trains on more samples, and does not "
@@ -251,9 +256,11 @@ def describe_change(ranks: Sequence[Facts], schedule: Schedule | None) -> str:
         together = -(-first.length // (batches[0] * count))
         about = "about " if first.division.may_drop else ""
         unit = "steps" if schedule else "batches"
-        text += f". An epoch has {about}{together} {unit} instead of {alone}"
+        text += f". An epoch has {about}{together} {unit}"
+        if has_framework:
+            text += f" instead of {alone}"
     else:
         text += ". If the script takes a fixed number of steps, it does not end sooner"
-    if schedule is not None or "accelerate.accelerator" in sys.modules:
+    if has_framework:
         text += ". If the script is written for one PC, `thinwire share` keeps its batch and steps"
     return text
