@@ -143,6 +143,7 @@ CASES = {
         ),
         shipped="runs/detect/tiny/weights/last.pt",
         resume="resume=True model={checkpoint}",
+        mixed_precision="device=0 workers=0",
         metric="mAP50-95, %",
     ),
 }

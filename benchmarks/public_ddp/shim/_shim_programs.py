@@ -263,17 +263,22 @@ def ultralytics() -> None:
         plain(trainer, *args, **kwargs)
         trainer.world_size = int(os.environ["WORLD_SIZE"])
 
-    def start_group(_: Any) -> None:
+    def start_group(plain: Any, trainer: Any) -> None:
         import torch
 
         # It derives its sampler's seed from its own seed of torch, which `_seed` would replace.
         seed = torch.initial_seed()
-        torch.distributed.init_process_group("gloo")
+        if SETTINGS.get("has_cuda"):
+            plain(trainer)
+        else:
+            torch.distributed.init_process_group("gloo")
         torch.default_generator.manual_seed(seed)
 
     def change_trainer(module: Any) -> None:
         wrap(module.BaseTrainer, "__init__", init)
-        module.BaseTrainer._setup_ddp = start_group
+        wrap(module.BaseTrainer, "_setup_ddp", start_group)
+        # On a GPU, it would download a model to try autocast on.
+        module.check_amp = lambda _: bool(SETTINGS.get("has_cuda"))
 
     def validate_on_cpu(module: Any) -> None:
         """With several ranks, its last validation assumes a GPU."""
@@ -289,7 +294,8 @@ def ultralytics() -> None:
 
     os.environ |= {"YOLO_OFFLINE": "true", "YOLO_AUTOINSTALL": "false"}
     after_import("ultralytics.engine.trainer", change_trainer)
-    after_import("ultralytics.engine.validator", validate_on_cpu)
+    if not SETTINGS.get("has_cuda"):
+        after_import("ultralytics.engine.validator", validate_on_cpu)
     after_import("ultralytics.nn.tasks", pace_loss)
     # It would download a font for its plots.
     after_import("ultralytics.data.utils", lambda x: wrap(x, "check_font", lambda *_: None))
