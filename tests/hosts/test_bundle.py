@@ -334,6 +334,13 @@ def test_a_value_that_names_a_folder_by_chance_sends_nothing(project, name, text
     assert sent(make_bundle(["t.py", "--data", "."]))[-3:] == ["diary.txt", "letters/a", "t.py"]
 
 
+def test_a_remark_on_the_working_folder_says_more_than_a_dot(project):
+    project({"t.py": "", "diary.txt": "", "a.yaml": "data_dir: ."})
+    assert make_bundle(["t.py", "a.yaml"]).remarks == [
+        "not sent (a setting may mean it; --send adds it): . (the rest of the working folder)"
+    ]
+
+
 TOKEN = "hf_" + "aB" * 17
 KEYS = {
     **dict.fromkeys(["id_rsa", "credentials.json", "Kaggle.JSON", "prod.env", "hf_token.txt"], ""),

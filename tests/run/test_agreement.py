@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler, Subset
 
 import thinwire as tw
 from thinwire.errors import InputError
+from thinwire.run._unedited import _samples
 from thinwire.run._unedited._agreement import Facts, compare_ranks, source_of
 from thinwire.run._unedited._starting import describe_change
 
@@ -143,6 +144,21 @@ def test_a_scripts_own_numbering_is_compared_without_reading_its_stream(monkeypa
     stream = torch.utils.data.ChainDataset([])
     with pytest.raises(InputError, match="'a' in the script's stoi has the number 0 on rank 0"):
         compared(stream, stream, divided=False, on_rank=number)
+
+
+def test_a_rank_whose_reading_ran_out_of_time_starts_no_search(monkeypatch):
+    places = set()
+
+    class Noted(Augmented):
+        def __getitem__(self, place):
+            places.add(place)
+            return super().__getitem__(place)
+
+    def hurry(rank):
+        monkeypatch.setattr(_samples, "_SECONDS", -1.0 if rank else 60.0)
+
+    assert compared(Noted(), Noted(), on_rank=hurry) == []
+    assert len(places) < len(ROWS) / 2
 
 
 @pytest.mark.parametrize(("drop_last", "count"), [(False, "3 batches"), (True, "about 3 batches")])

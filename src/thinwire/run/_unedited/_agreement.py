@@ -207,7 +207,9 @@ def _facts_of(source: Source, config: Any, schedule: Schedule | None) -> Facts:
 
 
 def _in_doubt(first: Facts, other: Facts) -> bool:
-    differ = first.fingerprint != other.fingerprint or first.rows != other.rows
+    # A slow rank has read fewer samples in the time that it has, which is no difference.
+    pairs = zip(first.rows, other.rows, strict=False)
+    differ = first.fingerprint != other.fingerprint or any(a != b for a, b in pairs)
     collate_differs = any(a.collated != b.collated for a, b in common_rows(first.rows, other.rows))
     return (differ and first.division.divided) or collate_differs or _labels_differ(first, other)
 
