@@ -49,7 +49,8 @@ CASES = {
     ),
     "timm": Case(
         program=PROGRAMS["timm"],
-        flags="--output out --experiment tiny",
+        # At the rate of the fast link's command, it would be done after one epoch.
+        flags="--output out --experiment tiny --lr 0.01",
         shipped="out/tiny/last.pth.tar",
         mixed_precision="--amp --device cuda",
     ),

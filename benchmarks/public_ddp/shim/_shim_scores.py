@@ -100,7 +100,7 @@ def dit(file: str) -> torch.Tensor:
 
 
 def timm(file: str) -> torch.Tensor:
-    return _top_1(_loaded(Classifier(10), file, "state_dict"), *_photos(TINY))
+    return _top_1(_loaded(Classifier(10), file, "state_dict"), *_photos(IMAGENET))
 
 
 def mae(file: str) -> torch.Tensor:
