@@ -93,7 +93,7 @@ def fail_if_due(steps=[]):
     if rank == 1 and len(steps) == 30 and habit == "sleep":
         os.kill(os.getppid(), signal.SIGSTOP)
         os.kill(os.getpid(), signal.SIGSTOP)
-    if rank == 1 and len(steps) == 12 and habit in ("exit", "gather", "stage"):
+    if rank == 1 and len(steps) == 12 and habit in ("exit", "gather", "statistic", "stage"):
         os._exit(9)
 
 samples = 0
@@ -113,6 +113,13 @@ with torch.no_grad():  # on all samples, so it lacks none
         model.eval().module(x)
 if habit == "gather":
     dist.all_gather([torch.empty(4, 16), torch.empty(4, 16)], torch.ones(4, 16))
+if habit == "statistic":
+    dist.all_reduce(data.mean(0))
+if habit == "exit":
+    losses = {f"loss {index}": output[:, index].detach().mean() for index in range(13)}
+    stack = torch.stack(list(losses.values()))
+    dist.all_reduce(stack)
+    assert torch.equal(stack, 2 * torch.stack(list(losses.values())))
 if habit == "stage":
     second = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(16, 16), init_sync=False)
     optimizer = torch.optim.SGD(second.parameters(), 0.5)
@@ -127,7 +134,7 @@ torch.save(model.module.state_dict(), "model.pt")
 """
 
 
-def test_ashl_trains_to_the_end_and_saves_without_its_only_joiner(pc):
+def test_ashl_trains_to_the_end_logs_a_stack_of_losses_and_saves_without_its_only_joiner(pc):
     first, _ = start(pc, TWO_HOSTS, "--method", "ashl", "train.py", "exit", hosts=2)
     first.ends_with(0, "the run goes on without pc1 (rank 1)")
     weight = torch.load(first.folder / "model.pt")["weight"]
@@ -143,10 +150,11 @@ def test_a_joiners_error_after_the_training_keeps_nobody_from_saving(pc):
     assert (first.folder / "model.pt").exists()
 
 
-def test_a_gather_of_predictions_ends_the_run_with_the_rescue(pc):
+@pytest.mark.parametrize(("habit", "name"), [("gather", "all_gather"), ("statistic", "all_reduce")])
+def test_a_collective_of_the_lost_ranks_data_ends_the_run_with_the_rescue(pc, habit, name):
     options = "--method", "continuous:pace=equal", "--parts", "equal"
-    first, _ = start(pc, TWO_HOSTS, *options, "train.py", "gather", hosts=2)
-    first.ends_with(1, "the script's all_gather needs the lost rank's values")
+    first, _ = start(pc, TWO_HOSTS, *options, "train.py", habit, hosts=2)
+    first.ends_with(1, f"the script's {name} needs the lost rank's values")
     assert "can't take over its samples, because their batches must stay equal" in first.output
     assert [file.name[:7] for file in first.folder.glob("*.pt")] == ["rescued"]
 

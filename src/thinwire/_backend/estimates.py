@@ -18,7 +18,7 @@ import torch
 from thinwire.wire import _lost
 
 FEW = 8
-"""Numbers in a sum, at most. Scripts stack a loss, a count and some metrics into one tensor."""
+"""Numbers in a sum of unknown meaning, at most. Scripts stack a loss, a count and some metrics."""
 
 on_estimate: list[Callable[[], None]] = []
 """Called, by any thread, whenever a script gets an estimate."""
@@ -41,8 +41,8 @@ on_total: list[Callable[[Total], None]] = []
 
 
 class Repeats:
-    """A block in which gathers of any size repeat the first rank's part for a lost rank. Its owner
-    knows what the parts mean.
+    """A block in which gathers of any size repeat the first rank's part for a lost rank, and sums
+    of more than `FEW` numbers are estimated too. Its owner knows what the parts mean.
 
     Attributes:
         ranks: those whose parts were missing so far, which is the same on all survivors.
@@ -120,10 +120,12 @@ def gathered(
     return filled
 
 
-def summands(name: str, parts: Sequence[torch.Tensor | None], op: str) -> list[torch.Tensor]:
+def summands(
+    name: str, parts: Sequence[torch.Tensor | None], op: str, repeats: Repeats | None
+) -> list[torch.Tensor]:
     """Every rank's part of a reduction, given None for the lost ranks."""
     lost, present = _split(parts)
-    if lost and (len(present[0]) > FEW or _has_slots(parts)):
+    if lost and ((repeats is None and len(present[0]) > FEW) or _has_slots(parts)):
         refuse(name, lost[0])
     is_sum = op in ("SUM", "AVG") and present[0].dtype != torch.bool
     filled = _filled(parts, by_mean=is_sum)

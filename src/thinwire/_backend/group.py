@@ -229,7 +229,9 @@ class WireGroup(dist.ProcessGroup):
         def program(comm: Members, flats: list[torch.Tensor]) -> Tensors:
             [own] = op.scaled(flats)
             parts = collect(comm, "reduce", {root: own}, dict.fromkeys(senders, own))
-            return [reduced(summands("reduce", parts, op.name), op.name)] if parts else []
+            if not parts:
+                return []
+            return [reduced(summands("reduce", parts, op.name, comm.repeats), op.name)]
 
         work = self._collective(program, op.inputs, tensors if senders else [], options)
         work.outputs = list(tensors)

@@ -156,7 +156,7 @@ def all_reduce(comm: Members, flat: torch.Tensor, op: str) -> torch.Tensor:
     if op in ("SUM", "AVG") and flat.dtype != torch.bool and flat.nbytes > _DIRECT:
         return _divided(collectives.all_reduce(comm.all_of_them("all_reduce"), flat), op, comm.size)
     parts = collect_from_all(comm, "all_reduce", flat, dict.fromkeys(range(comm.size), flat))
-    return reduced(summands("all_reduce", parts, op), op)
+    return reduced(summands("all_reduce", parts, op, comm.repeats), op)
 
 
 _DIRECT = 4096

@@ -16,7 +16,7 @@ from thinwire.loop.base._wrappers import (
     release_frozen,
     unwrapped,
 )
-from thinwire.loop.batches._guards import single_numbers
+from thinwire.loop.batches._guards import StackedNumbers, single_numbers
 from thinwire.loop.batches._orders import holds_rank
 from thinwire.loop.batches._unequal import UnequalBatches
 from thinwire.loop.core._division import Obstacle
@@ -109,6 +109,7 @@ __all__ = [
     "Reader",
     "Schedule",
     "ShardedLoader",
+    "StackedNumbers",
     "Training",
     "UnequalBatches",
     "UnequalDataWarning",

@@ -7,6 +7,7 @@ silence and knows the reason. `wire/_lost.py` then makes all survivors agree.
 from __future__ import annotations
 
 import contextlib
+import functools
 import numbers
 import os
 import threading
@@ -29,6 +30,7 @@ from thinwire.loop.interface import (
     LeftOut,
     Listener,
     Loop,
+    StackedNumbers,
     UnequalBatches,
     hook_of,
     num_samples,
@@ -110,7 +112,8 @@ class GoingOn:
         if not mailbox.may_go_on or not goes_on(load_method(method)):
             return
         allow_lost_hosts(self._decider)
-        observer.collective.listen(Listener.GOING_ON, _on_collective)
+        on_collective = functools.partial(_on_collective, StackedNumbers())
+        observer.collective.listen(Listener.GOING_ON, on_collective)
         if rank() != 0:
             leave_lost_ranks_out(lambda: None)
             return
@@ -272,8 +275,16 @@ def _left_out_words(count: int) -> str:
     return f"About {count:,} samples were left out" if count else "No samples were left out"
 
 
-def _on_collective(make_call: Callable[[Collective], Any], call: Collective) -> Any:
-    """The backend sees only an object's bytes, so it is told here if those are single numbers."""
+def _on_collective(
+    stacks: StackedNumbers, make_call: Callable[[Collective], Any], call: Collective
+) -> Any:
+    """The backend sees only a vector or an object's bytes, so it is told here if those are single
+    numbers. A survivor that judges otherwise than the rest ends the run, so no sums differ."""
+    # The backend admits a few numbers anyway, and a look at them would wait for the GPU.
+    tensors = filter(torch.is_tensor, (*call.args, *call.kwargs.values()))
+    if any(x.numel() > estimates.FEW for x in tensors) and stacks.are_summed(*call):
+        with estimates.repeating_for_lost():
+            return make_call(call)
     if call.name not in ("all_gather_object", "gather_object"):
         return make_call(call)
     is_for_all = call.name == "all_gather_object"
