@@ -56,6 +56,11 @@ def test_more_samples_are_not_passed_off_as_saved_time():
     assert "only if the script takes fewer steps" in summarize(hosts, same_samples=None).details
 
 
+def test_a_long_training_whose_samples_cannot_be_counted_is_not_called_short():
+    verdict = closing_line([Host(name, [rank(40, 1, 45, batch=0)]) for name in "ab"])
+    assert verdict.startswith("The ranks trained for 45 s. The model's inputs hold no tensor")
+
+
 def test_a_warm_up_is_paid_once_by_a_host_alone():
     hosts = [Host(name, [rank(100, 1, 200, warm_up=100)]) for name in "ab"]
     assert "1.50× " in closing_line(hosts)  # 300 s alone, and not 400

@@ -153,17 +153,18 @@ class Waits:
         if self._reported or self._steps_with < max(2, _RARE * self._steps) or self._began is None:
             return
         self._reported = True
-        (name, place, remedy), _ = self._sites.most_common(1)[0]
+        (name, place, remedy), count = self._sites.most_common(1)[0]
         cost = ""
         if not self._loop.comm.simulated:
             share = self._seconds / (clock.now() - self._began)
             cost = f", which took {format_time(self._seconds)} or {100 * share:.0f} % of the time"
+        most = "Most" if 2 * count > self._sites.total() else f"{count} of them"
         method = self._loop.method
         when = " between rounds" if _has_rounds(method) else ""
         tell(
             f"the ranks waited for each other{when} in {self._steps_with} of "
             f"{self._steps} steps: {self._sites.total()} collectives of torch.distributed{cost}. "
-            f"Most are {name} from {place}. {_advice(remedy, method)}"
+            f"{most} are {name} from {place}. {_advice(remedy, method)}"
         )
 
 

@@ -435,10 +435,18 @@ def say(text: str, comm: Comm, journal: Journal | None, brief: Sequence[str] | N
 
 
 def num_samples(batch: Any) -> int:
-    """The length of the first tensor in a batch; 0 without one."""
+    """The length of the first tensor in a batch; 0 without one.
+
+    >>> from types import SimpleNamespace
+    >>> padded = SimpleNamespace(images=torch.ones(4, 3))
+    >>> num_samples([padded]), num_samples([padded, torch.ones(5)]), num_samples(["text"])
+    (4, 5, 0)
+    """
     parts = batch if isinstance(batch, list | tuple) else [batch]
     # torch looks into dicts, but not into other mappings, such as a tokenizer's output.
     leaves = tree_leaves([dict(part) if isinstance(part, Mapping) else part for part in parts])
+    # A script's own class may hold the batch, as for padded images with their mask.
+    leaves += [value for leaf in leaves for value in getattr(leaf, "__dict__", {}).values()]
     return len(next((x for x in leaves if isinstance(x, torch.Tensor) and x.dim()), ()))
 
 

@@ -184,6 +184,12 @@ def summarize(
         details = f"{_shares_words(ranks)}{details}"
     fastest = min(hosts, key=lambda host: host.seconds_alone(samples))
     alone = fastest.seconds_alone(samples)
+    if seconds and not samples and any(rank.steps for rank in ranks):
+        verdict = (
+            f"The ranks trained for {_duration(seconds)}. The model's inputs hold no tensor that "
+            "counts the samples, so the speed-up is unknown."
+        )
+        return Summary(verdict=verdict, details=details, seconds=seconds)
     if not seconds or alone == float("inf"):
         return Summary(verdict="The training was too short to be timed.", details=details)
     trained = f"trained for {_duration(seconds)}"
