@@ -65,6 +65,7 @@ _BATCH = "to say which batch several visible GPUs would give"
 _ANSWERS = "to pass the user's answers on to local joiners, and to keep them out of the log"
 _STEP_WRITES = "to notice what a joiner's pass or an evaluation's step writes"
 _OWN_GPU = "to keep TrainingArguments from opening another rank's GPU"
+_JOINERS_FILE = "to fetch a file that a joiner has written"
 _ELSEWHERE = "to reach a training in another process"
 
 COLLECTIVES = (
@@ -300,10 +301,16 @@ register(
             ("safetensors", "safe_open"),
         )
     ),
+    *(Row(module, names, "to offer the file to rank 0") for module, names in WRITERS.items()),
+    Row("torch.distributed", COLLECTIVES, "to name the files that the script has written", "skip"),
 )
 register(
     "In rank 0 of `thinwire run --hosts`",
     *(Row(module, names, "to see if a stopped script saves") for module, names in WRITERS.items()),
+    Row("torch.distributed", COLLECTIVES, "to learn which files a joiner has written", "skip"),
+    Row("os", "stat", _JOINERS_FILE),
+    Row("builtins", "open", _JOINERS_FILE),
+    Row("io", "open", _JOINERS_FILE),
 )
 register(
     "Under `thinwire serve` and `join`",

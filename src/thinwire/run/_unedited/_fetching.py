@@ -8,6 +8,8 @@ empty *placeholders*, for which `os.stat` gives the true size and times. They ar
 script may sort, rename or remove them. Opening one fetches it, and so does opening an outdated
 copy. A file that this host's ranks have written in this run is never replaced.
 
+A script may also write into a folder that only rank 0 has made. That folder is then made here too.
+
 Before the training, only the files of earlier runs are shown. Otherwise a script that builds a
 cache on each host would find the first host's half-built one. The first host's launcher decides
 what may go (`hosts/_files/on_demand.py`).
@@ -17,6 +19,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import io
 import os
 import re
 import sys
@@ -70,7 +73,12 @@ _MAX_MISSES = 4
 _ATTEMPTS = 3
 _PROGRESS_EVERY = 10.0
 
-_WRAPPERS = ("thinwire._base.patching", "thinwire.run._unedited._folder_order", __name__)
+_WRAPPERS = (
+    "thinwire._base.patching",
+    "thinwire.run._unedited._folder_order",
+    "thinwire.run._unedited._joiners_files",
+    __name__,
+)
 _NOT_THE_SCRIPT = ("thinwire.", "importlib", "pkgutil", "pkg_resources", "linecache")
 
 _OF_TOKENIZER = re.compile(r"tokenizer\.json|vocab\.(json|txt)|merges\.txt|.*\.(model|spm)")
@@ -108,6 +116,7 @@ class FirstHostsFiles:
         self._pid = os.getpid()
         self._undo = contextlib.ExitStack()
         self._trains = False
+        self._on_written: Callable[[str, Path], None] = lambda *_: None
         self._has_warned = False
         self._is_gone = False
         self._listings: dict[Path, dict[str, Entry]] = {}
@@ -134,9 +143,24 @@ class FirstHostsFiles:
         undo.callback(self._remove_placeholders)
         return undo
 
-    def on_training(self) -> None:
-        """From now on, the files that the first host writes are shown too."""
+    def on_training(self, on_written: Callable[[str, Path], None] | None = None) -> None:
+        """From now on, the files that the first host writes are shown too.
+
+        Args:
+            on_written: Gets the name and the path of each file that the script writes anew.
+        """
         self._trains = True
+        self._on_written = on_written or self._on_written
+
+    def on_write(self, plain: Any, arguments: list[Any], file: str) -> Any:
+        """For writers such as `torch.save`, which open their file in native code."""
+        if any(isinstance(argument, io.IOBase) for argument in arguments):
+            return plain(arguments, file)
+        for place, argument in enumerate(arguments):
+            if isinstance(argument, str | os.PathLike):
+                path = self._before_writing(argument, "w")
+                return plain([*arguments[:place], path, *arguments[place + 1 :]], str(path))
+        return plain(arguments, file)
 
     # The script's calls.
 
@@ -158,7 +182,7 @@ class FirstHostsFiles:
         if _OF_TOKENIZER.fullmatch(local.name) and os.access(local, os.F_OK):
             self._before_reading(local)
         status = plain(self._instead(path, local) or path, **options)
-        if (entry := self._shown.get(local)) is None or not _script_calls():
+        if (entry := self._shown.get(local)) is None or not script_calls():
             return status
         is_own = entry.kind == "file" and status.st_mtime_ns >= self._began
         return status if is_own else _with_times(status, entry)
@@ -166,6 +190,8 @@ class FirstHostsFiles:
     def _open(self, plain: Any, file: Any, mode: Any = "r", *args: Any, **kwargs: Any) -> Any:
         if isinstance(mode, str) and "r" in mode:
             file = self._before_reading(file)
+        elif isinstance(mode, str) and script_calls():
+            file = self._before_writing(file, mode)
         return plain(file, mode, *args, **kwargs)
 
     def _load(self, plain: Any, f: Any, *args: Any, **kwargs: Any) -> Any:
@@ -195,9 +221,23 @@ class FirstHostsFiles:
                     self._fetch(file)
         return self._instead(path, file) or path
 
+    def _before_writing(self, path: Any, mode: str) -> Any:
+        """Returns the path that the script is to write to."""
+        if (file := self._local(path, may_be_hidden=True)) is None:
+            return path
+        if not os.access(os.path.dirname(os.path.abspath(path)), os.F_OK):
+            with self._asking():
+                file.parent.mkdir(parents=True, exist_ok=True)
+            if os.path.abspath(path) != str(file):
+                path = str(file)
+        # A log that grows in each step would cost a notice in each step.
+        if "a" not in mode:
+            self._on_written(self._name(file), file)
+        return path
+
     # Paths.
 
-    def _local(self, path: Any) -> Path | None:
+    def _local(self, path: Any, may_be_hidden: bool = False) -> Path | None:
         """The path in this host's folder; None if the first host isn't asked about it."""
         if getattr(self._thread, "is_asking", False):
             return None
@@ -212,7 +252,9 @@ class FirstHostsFiles:
             name = theirs[len(self._first_prefix) :]
         else:
             return None
-        if re.search(r"(^|[/\\])(\.|__pycache__|site-packages)|\0", name):
+        if re.search(r"(^|[/\\])(\.\.|__pycache__|site-packages)|\0", name):
+            return None
+        if not may_be_hidden and re.search(r"(^|[/\\])\.", name):
             return None
         return self._top / name
 
@@ -454,7 +496,7 @@ class FirstHostsFiles:
 
     def _may_ask(self) -> bool:
         """A rescue of the weights must not wait for the lost first host."""
-        return not self._is_gone and _script_calls() and not self._mailbox.rescue.exists()
+        return not self._is_gone and script_calls() and not self._mailbox.rescue.exists()
 
     @waits_for_ranks
     def _ask(self, *question: Any) -> bytes:
@@ -495,7 +537,7 @@ class FirstHostsFiles:
         self._store = None
 
 
-def _script_calls() -> bool:
+def script_calls() -> bool:
     """Whether the patched function was called for the script, and not by thinwire or an import."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and not sys.is_finalizing():

@@ -1,4 +1,4 @@
-"""Questions of a joiner's ranks to the first host, through the launcher's store.
+"""Questions between a joiner's ranks and the first host, through the launcher's store.
 
 Both sides poll, because a thread that waits inside torch can abort the process at its exit.
 """
@@ -37,7 +37,11 @@ def ask(store: Any, topic: str, question: Any, patience: float) -> bytes | None:
 
 
 def answer(
-    store: Any, topic: str, reply: Callable[[Any], bytes | str], ending: threading.Event
+    store: Any,
+    topic: str,
+    reply: Callable[[Any], bytes | str],
+    ending: threading.Event,
+    max_pause: float = _MAX_PAUSE,
 ) -> None:
     """Answer a topic's questions in their order, until `ending` is set. Blocks.
 
@@ -47,7 +51,7 @@ def answer(
     number = 1
     pause = 0.0
     while not ending.wait(pause):
-        pause = min(1.2 * pause + 0.001, _MAX_PAUSE)
+        pause = min(1.2 * pause + 0.001, max_pause)
         if store.check([key := f"{topic}/question/{number}"]):
             store.set(f"{topic}/answer/{number}", reply(json.loads(store.get(key))))
             number += 1

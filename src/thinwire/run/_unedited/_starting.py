@@ -31,6 +31,7 @@ from thinwire.loop.interface import (
 from thinwire.run._unedited._agreement import Facts, Source, compare_ranks, source_of
 from thinwire.run._unedited._fetching import FirstHostsFiles
 from thinwire.run._unedited._folder_order import FirstHostsOrder, answer_listings, roots_of
+from thinwire.run._unedited._joiners_files import JoinersFiles, WrittenFiles
 from thinwire.run._unedited._mailbox import Mailbox
 from thinwire.run._unedited._requests import ADVICE, LAYOUT, Layout
 from thinwire.run._unedited._resuming import Resuming
@@ -62,6 +63,7 @@ class Start:
         self._store: Any = None
         self._order: FirstHostsOrder | None = None
         self._files: FirstHostsFiles | None = None
+        self._parts: JoinersFiles | WrittenFiles | None = None
         self._resuming: Resuming | None = None
         self._mailbox = Mailbox.of_rank()
         self._model: weakref.ref[nn.Module] | None = None
@@ -96,6 +98,9 @@ class Start:
             self._files = FirstHostsFiles(launchers_store, layout, self._mailbox)
             # First, so that the order below holds for its placeholders too.
             atexit.register(self._files.install().close)
+            self._parts = WrittenFiles(launchers_store, self._files)
+        elif layout is not None and rank() == 0:
+            self._parts = JoinersFiles(store, layout.top)
         if store is not None and rank() == 0:
             answer_listings(store, roots_of(arguments), is_last=not is_child)
         elif store is not None and is_joiner:
@@ -117,8 +122,11 @@ class Start:
 
     def on_start(self, model: nn.Module) -> None:
         """A method has begun to train this model."""
-        if self._files is not None:
-            self._files.on_training()
+        # Only from the first training on, since each host may build its own caches before.
+        if self._parts is not None:
+            self._parts.install()
+            atexit.register(self._parts.close)
+            self._parts = None
         if self._resuming is not None:
             self._resuming.on_start()
         if self._seeding is not None:
