@@ -1,5 +1,9 @@
 """What the ranks of `run --hosts` get before their start, where no script has read anything yet."""
 
+import importlib.util
+import sys
+from types import SimpleNamespace
+
 import pytest
 
 from thinwire.hosts._files import bundle as _bundle
@@ -142,6 +146,35 @@ def test_a_project_above_the_working_folder_keeps_its_layout(project, monkeypatc
     assert [file.name for file in bundle.files] == names
     assert (bundle.working_folder, bundle.command) == ("trainer", ["t.py", "../data/b.txt"])
     assert ("." in bundle.import_folders) == (line == "PYTHONPATH")
+
+
+@pytest.mark.parametrize("way", ["PYTHONPATH", "a path file", "a finder", "none"])
+def test_a_script_in_a_subfolder_finds_the_projects_package_as_it_does_here(
+    project, monkeypatch, way
+):
+    folder = project({"tools/t.py": "import zoo", "zoo/__init__.py": ""})
+
+    def find_spec(name, *_):
+        return importlib.util.spec_from_file_location(name, folder / name / "__init__.py")
+
+    # The first entry is the launcher's own, which a script doesn't get.
+    path = [str(folder), *sys.path, *[str(folder)] * (way == "a path file")]
+    finders = [*sys.meta_path, *[SimpleNamespace(find_spec=find_spec)] * (way == "a finder")]
+    with monkeypatch.context() as patch:
+        patch.setenv("PYTHONPATH", "./" * (way == "PYTHONPATH"))
+        patch.setattr(sys, "path", path)
+        patch.setattr(sys, "meta_path", finders)
+        bundle = make_bundle(["tools/t.py"], for_ranks=True)
+    assert bundle.import_folders == ["."] * (way != "none")
+
+
+def test_a_tokenizer_goes_with_the_package_that_it_lies_in_and_other_files_are_named(project):
+    sent = ["model/__init__.py", "model/tokenizer.json", "model/tokenizer_config.json"]
+    code = "import model; AutoTokenizer.from_pretrained('model')"
+    project({"t.py": code, **dict.fromkeys([*sent, "model/notes.txt"], "")})
+    bundle = for_ranks()
+    assert data_of(bundle) == set(sent)
+    assert bundle.remarks == ["not sent (apart from its code; --send adds it): model"]
 
 
 def test_a_plain_project_is_listed_in_a_line_that_shows_an_odd_file(project):

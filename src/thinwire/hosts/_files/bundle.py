@@ -20,7 +20,7 @@ from thinwire._base.secrets import holds_secret, is_secret_setting, suggests_sec
 from thinwire.errors import InputError
 from thinwire.hosts._files.checkpoints import holds, is_checkpoint, is_weights
 from thinwire.hosts._files.companions import OPENED_UNSEEN, SAMPLE, with_companions
-from thinwire.hosts._files.imports import Imports
+from thinwire.hosts._files.imports import Imports, is_importable_from
 from thinwire.hosts._files.interfaces import trains_itself
 from thinwire.hosts._files.leftovers import ESCAPES
 from thinwire.hosts._files.listing import some
@@ -502,9 +502,17 @@ class _Collector:
         if script.suffix.lower() == ".ipynb":
             self._rewritten[script] = _without_outputs(script)
         self._imports.read(script, self._roots)
+        if script.parent != self._root and self._imports_from_root():
+            self._on_path.append(self._root)
         if self._for_ranks:
             self._follow_imports_up()
         return [self._selection.relative_name(script)]
+
+    def _imports_from_root(self) -> bool:
+        """Whether the program relies on this Python to find modules of the working folder."""
+        inner = (x for x in self._imports.imported if self._root in x.parents)
+        names = {x.relative_to(self._root).parts[0].partition(".")[0] for x in inner}
+        return any(is_importable_from(self._root, name) for name in names)
 
     def _method(self, text: str) -> str:
         """Note the user's own method, as in mine:Method or mine.py:Method:every=2."""

@@ -7,10 +7,11 @@ import contextlib
 import functools
 import itertools
 import os
+import sys
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from importlib.machinery import EXTENSION_SUFFIXES
+from importlib.machinery import EXTENSION_SUFFIXES, PathFinder
 from pathlib import Path
 
 from thinwire.errors import InputError
@@ -181,6 +182,21 @@ def _dotted(expression: ast.expr) -> str:
         names.append(expression.attr)
         expression = expression.value
     return ".".join([getattr(expression, "id", ""), *reversed(names)])
+
+
+def is_importable_from(folder: Path, name: str) -> bool:
+    """Whether any script finds this module of the working folder, wherever that script lies.
+    PYTHONPATH and an editable installation have that effect."""
+    entries = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
+    if any(Path(os.path.abspath(entry)) == folder for entry in entries):
+        return True
+    # The launcher has put the working folder first for itself.
+    path = list(itertools.dropwhile(lambda x: Path(os.path.abspath(x)) == folder, sys.path))
+    for finder in sys.meta_path:
+        if spec := finder.find_spec(name, path if finder is PathFinder else None):
+            places = spec.submodule_search_locations or [spec.origin or ""]
+            return any(Path(place).parent == folder for place in places)
+    return False
 
 
 def opening_of(script: Path, roots: Sequence[Path]) -> ast.Module:

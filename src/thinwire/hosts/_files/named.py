@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence, Set
 from pathlib import Path
 
 from thinwire.hosts._files.checkpoints import is_checkpoint, is_weights
+from thinwire.hosts._files.companions import OPENED_UNSEEN
 from thinwire.hosts._files.imports import Imports
 from thinwire.hosts._files.mentions import named_in_code
 from thinwire.hosts._files.selection import Selection, is_output_folder
@@ -73,8 +74,11 @@ def inputs_named(
         is_saved = file.parent == selection.root or file.name in uses.written
         return not (is_saved or is_checkpoint(file) or is_checkpoint(file.parent))
 
-    files = [path for path in paths if path.is_file() and is_input(path)]
     code = {folder for file in imports.files for folder in file.parents}
+    # A package isn't sent whole for its name, but a library may load a tokenizer from it.
+    beside_code = [file for path in paths if path in code for file in sorted(path.glob("*"))]
+    paths += [file for file in beside_code if OPENED_UNSEEN.fullmatch(file.name)]
+    files = [path for path in paths if path.is_file() and is_input(path)]
     folders = []
     for folder in (path for path in paths if path.is_dir() and path not in code):
         if "cache" in folder.name or any(os.path.exists(folder / x) for x in _SAVED_DATA_SET):

@@ -15,6 +15,7 @@ from thinwire.hosts._files.selection import LINK, Selection, is_written_by_train
 _MAX_NAMES = 12
 
 _IN_SETTING = "a setting may mean it"
+_BESIDE_CODE = "apart from its code"
 _FIXED_PATH = "outside the working folder; a joiner that reads it needs its own copy"
 """`--send` would put it in another place, and paths in code and tables are not rewritten."""
 
@@ -53,7 +54,9 @@ def remarks_on(selection: Selection, named: Sequence[Path], doubtful: Iterable[P
         for path in _summed_up([path for path in paths if path not in known], selection.root):
             if path not in known and selection.send_adds(path) and _may_be_missed(path, known):
                 would_be_found = reason == _IN_SETTING or not homes.isdisjoint(path.parents)
-                why = (selection.why_not(path) or reason) if would_be_found else _FIXED_PATH
+                is_package = path in homes and not selection.root.is_relative_to(path)
+                why = selection.why_not(path) or (_BESIDE_CODE if is_package else reason)
+                why = why if would_be_found else _FIXED_PATH
                 by_reason.setdefault(why, []).append(path)
                 known.add(path)
     if LINK in by_reason:
