@@ -17,7 +17,13 @@ def _load_without_cache(plain: Any, *args: Any, **options: Any) -> Any:
     return settings
 
 
+def _skip_resampling(module: Any) -> None:
+    """Only the unused augmentation resamples, and its filters take ten seconds to build."""
+    wrap(module.Resample, "__init__", lambda plain, resampler, **_: plain(resampler))
+
+
 def prepare() -> None:
+    after_import("speechbrain.augment.time_domain", _skip_resampling)
     after_import("torch", allow_sync_norm)
     after_import("hyperpyyaml", lambda x: wrap(x, "load_hyperpyyaml", _load_without_cache))
     after_import("custom_model", lambda module: pace(module.Xvector))
