@@ -133,6 +133,21 @@ def test_a_script_elsewhere_keeps_its_modules_beside_it(project):
     assert sent(bundle) == ["elsewhere/up1/code/near.py", bundle.command[0]]
 
 
+@pytest.mark.parametrize(
+    ("value", "file"),
+    [
+        ("!new:net.Net {width: 2}", "net.py"),
+        ("!name:net.loss", "net.py"),
+        ("!!python/object/apply:net.build [2]", "net.py"),
+        ("!include:base.yaml", "base.yaml"),
+    ],
+)
+def test_a_tag_in_a_yaml_file_names_a_module_or_a_file(project, value, file):
+    project({"t.py": "", "net.py": "", "base.yaml": "", "run.yaml": f"output: {value}"})
+    bundle = make_bundle(["t.py", "run.yaml"])
+    assert sent(bundle) == sorted([file, "run.yaml", "t.py"])
+
+
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_a_yaml_file_names_files_and_gets_the_joiners_paths(project, encoding):
     folder = project({"t.py": "", "a b.txt": "", "c/near.txt": "", "net.py": "", "out/old.bin": ""})

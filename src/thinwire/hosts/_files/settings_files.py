@@ -47,7 +47,12 @@ def _yaml(text: str, replace: Replace) -> str:
     if not isinstance(tree, yaml.MappingNode):  # a list of records is data
         return text
     changes: dict[tuple[int, int], str] = {}
-    for key, node in _scalars(tree, "", set()):
+    for key, node in _nodes(tree, "", set()):
+        # A tag may name a class or a file, as in `!new:net.Net`. It stays as it is.
+        if "." in (named := node.tag.rpartition(":")[2]):
+            replace("", named)
+        if not isinstance(node, yaml.ScalarNode) or not node.tag.endswith(":str"):
+            continue
         if (value := replace(key, node.value)) != node.value:
             old = text[(start := node.start_mark.index) : node.end_mark.index]
             anchor = re.match(r"([&!]\S*\s+)*", old)
@@ -59,21 +64,20 @@ def _yaml(text: str, replace: Replace) -> str:
     return text
 
 
-def _scalars(node: yaml.Node, key: str, seen: set[int]) -> Iterator[tuple[str, yaml.ScalarNode]]:
-    """Each text in a document once, with its key. Aliases would otherwise multiply them."""
+def _nodes(node: yaml.Node, key: str, seen: set[int]) -> Iterator[tuple[str, yaml.Node]]:
+    """Each value in a document once, with its key. Aliases would otherwise multiply them."""
     import yaml
 
     if id(node) in seen:
         return
     seen.add(id(node))
+    yield key, node
     if isinstance(node, yaml.MappingNode):
         for name, value in node.value:
-            yield from _scalars(value, name.value if isinstance(name.value, str) else "", seen)
+            yield from _nodes(value, name.value if isinstance(name.value, str) else "", seen)
     elif isinstance(node, yaml.SequenceNode):
         for value in node.value:
-            yield from _scalars(value, key, seen)
-    elif isinstance(node, yaml.ScalarNode) and node.tag.endswith(":str"):
-        yield key, node
+            yield from _nodes(value, key, seen)
 
 
 def _toml(text: str, replace: Replace) -> str:
