@@ -169,6 +169,16 @@ def test_an_epoch_that_may_leave_samples_out_gets_no_exact_length(drop_last, cou
     assert f"An epoch has {count}" in describe_change([facts] * 2, None)
 
 
+def test_an_epoch_is_as_long_as_the_scripts_own_sampler_makes_it():
+    class Repeating(list):
+        num_replicas = 2
+
+    data = range(20)
+    loader = DataLoader(data, 4, sampler=Repeating([*data] * 5))
+    facts = Facts(division=source_of(loader, 2).division, length=len(data))
+    assert "An epoch has about 25 batches" in describe_change([facts] * 2, None)
+
+
 def test_a_script_that_may_have_divided_its_batch_is_not_told_that_it_grows(monkeypatch):
     monkeypatch.delitem(sys.modules, "accelerate.accelerator", raising=False)
     data = range(20)

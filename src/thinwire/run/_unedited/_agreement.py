@@ -55,6 +55,7 @@ class Division(msgspec.Struct, kw_only=True, frozen=True):
         seed: The seed of the order, where each rank draws that order by itself.
         batch: The script's batch size, or 0 if it is unknown.
         may_drop: Whether an epoch may leave samples out, by `drop_last` or a sampler of its own.
+        drawn: All ranks' samples of an epoch under such a sampler, or 0. It may repeat the data.
     """
 
     divided: bool = False
@@ -63,6 +64,7 @@ class Division(msgspec.Struct, kw_only=True, frozen=True):
     seed: str = ""
     batch: int = 0
     may_drop: bool = False
+    drawn: int = 0
 
 
 @dataclass(frozen=True)
@@ -99,6 +101,10 @@ def source_of(loader: Any, size: int) -> Source:
     if isinstance(sampler, DistributedSampler) and sampler.shuffle:
         seed = sampler.seed
     batch = getattr(batches, "batch_size", None)
+    drawn = 0
+    if getattr(sampler, "num_replicas", 1) == size and type(sampler) is not DistributedSampler:
+        with contextlib.suppress(Exception):  # an endless one has no length
+            drawn = size * len(sampler)
     division = Division(
         divided=by_batches or by_samples,
         by_batches=by_batches,
@@ -107,6 +113,7 @@ def source_of(loader: Any, size: int) -> Source:
         batch=batch if isinstance(batch, int) else 0,
         may_drop=any(getattr(part, "drop_last", False) is True for part in (sampler, batches))
         or (by_samples and not isinstance(sampler, DistributedSampler)),
+        drawn=drawn,
     )
     return Source(dataset, division, _own_collate(loader))
 

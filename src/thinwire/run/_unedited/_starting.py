@@ -260,8 +260,9 @@ def describe_change(ranks: Sequence[Facts], schedule: Schedule | None) -> str:
             "end sooner"
         )
     elif first.division.divided and first.length and all(batches):
-        alone = -(-first.length // batches[0])
-        together = -(-first.length // (batches[0] * count))
+        samples = first.division.drawn or first.length
+        alone = -(-samples // batches[0])
+        together = -(-samples // (batches[0] * count))
         about = "about " if first.division.may_drop else ""
         unit = "steps" if schedule else "batches"
         text += f". An epoch has {about}{together} {unit}"
