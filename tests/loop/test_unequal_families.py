@@ -232,6 +232,21 @@ def test_a_gans_local_steps_are_averaged_by_each_models_own_weights():
     assert averaged == pytest.approx(expected, abs=1e-12)
 
 
+@on_hosts
+def test_other_work_during_the_first_timed_steps_does_not_cost_the_shares():
+    with unequal() as run:
+        model, optimizer = wrapped(run)
+        sizes = []
+        with tw.ddp_hook(model, method="auto", deadline=60):
+            for step, (_, x, y) in enumerate(one_loader(DistributedSampler(DATA), range(2))):
+                run.fixed[0] = 1.0 if step in (3, 4) else 0.0
+                optimizer.zero_grad()
+                mean_loss(model, x, y).backward()
+                optimizer.step()
+                sizes.append(len(x))
+    assert gathered(sizes[-2]) == [24, 8]
+
+
 # What only looks like these habits.
 
 

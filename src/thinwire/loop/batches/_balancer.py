@@ -64,7 +64,7 @@ final loss at shares of 3:1, and 11 % at 7:1. Its kind usually shows within twen
 _UNCLEAR = "the ranks' losses don't show whether they are means or sums, which SGD's weights need"
 
 _FIRST_TRIES = 3
-"""First reports that may come without times, because an epoch or an evaluation has interrupted."""
+"""First reports that may decide nothing, because of an epoch's end, an evaluation or noise."""
 
 _LEAST_SAVING = 0.002
 """Seconds of a step. Smaller differences come from the operating system's scheduler."""
@@ -233,11 +233,14 @@ class Balancer:
     def _compare_times(self, reports: Sequence[Report], timings: Sequence[Timing]) -> None:
         """The first meeting. Ranks that are alike are spared the comparison of their data."""
         self._tries += 1
-        if not timings and self._tries < _FIRST_TRIES:
+        are_alike = self._joint_gain(timings) < UNEVEN and self._policy is not Policy.MEASURED
+        # Other work on a machine can hide a difference in so few steps, and the verdict is final.
+        undisturbed = [Timing(timing.least, timing.least) for timing in timings]
+        is_unclear = not timings or (are_alike and self._joint_gain(undisturbed) >= UNEVEN)
+        if is_unclear and self._tries < _FIRST_TRIES:
             self.meetings.plan(self.meetings.read_at + _TIMED, _TIMED)
-            return
-        gain = self._joint_gain(timings)
-        if gain < UNEVEN and self._policy is not Policy.MEASURED:
+        elif are_alike:
+            log.note(f"the ranks' batches stay equal, since their steps are alike: {timings}")
             self.leave(Obstacle("the ranks' first steps show no difference", Cause.NO_GAIN))
         elif obstacle := self._obstacle_in(reports):
             self._end_with(obstacle, reports, timings)
