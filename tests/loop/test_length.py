@@ -75,6 +75,16 @@ def test_a_schedule_ends_no_training_that_may_still_learn(make, length):
     assert schedule_length(make(torch.optim.SGD(groups, 0.1)), probe=True, final=True) == length
 
 
+@pytest.mark.parametrize("cycle", [150, 1000, 10_000])
+@pytest.mark.parametrize("warm_up", [0.1, 0.01])
+def test_a_schedule_that_begins_again_ends_with_its_first_cycle(cycle, warm_up):
+    def factor(step):
+        done = step % cycle / cycle
+        return min(done / warm_up, 0.1 + 0.45 * (1 + math.cos(math.pi * done)))
+
+    assert _lowest_at(factor) == cycle
+
+
 def cyclic(optimizer):
     return schedules.CyclicLR(optimizer, 0.01, 0.7, 5000)
 

@@ -139,6 +139,10 @@ def _lowest_at(factor: Callable[[int], float], stays_zero: bool = False) -> int:
     def at(step: int) -> float:
         return max(float(factor(step)), 0.0)
 
+    def has_turned(step: int) -> bool:
+        # A jump of the search may pass a whole warm-up, and land where the next cycle falls.
+        return at(step + 1) >= at(step) or at(step) > at(before)
+
     try:
         factor = _twin(factor)
         step, peak = 0, at(0)
@@ -146,9 +150,9 @@ def _lowest_at(factor: Callable[[int], float], stays_zero: bool = False) -> int:
             return 0
         while step < _LONGEST:
             before, step = step, step + 1 + step // 16
-            peak = max(peak, at(step))
-            if at(step + 1) >= at(step) <= peak / 5 and peak:
-                end = _first(lambda x: at(x + 1) >= at(x), before, step)
+            peak = max(peak, at(before))
+            if peak and min(at(before), at(step)) <= peak / 5 and has_turned(step):
+                end = _first(has_turned, before, step)
                 later = [at(round(end * times)) for times in (1.1, 1.5, 2.1, 4.1)]
                 if stays_zero and any(later):
                     return 0
