@@ -13,7 +13,9 @@ from pathlib import Path
 
 import pytest
 import torch
+import torch.distributed as dist
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
@@ -88,6 +90,33 @@ def test_the_kind_of_each_pass_is_decided_once_for_all_listeners():
         (Kind.TRAINING, False),
     ]
     assert (passes[0].args, passes[1].kwargs) == ((x,), {"input": x})
+
+
+class Subclass(DistributedDataParallel):
+    def forward(self, x):
+        return super().forward(x)
+
+
+@pytest.mark.parametrize("kind", [DistributedDataParallel, Subclass])
+def test_a_wrappers_forward_is_a_pass_also_where_the_script_calls_it_directly(kind):
+    heard = []
+    with contextlib.ExitStack() as undo:
+        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+        undo.callback(dist.destroy_process_group)
+        ddp = kind(nn.Linear(1, 1))
+        ddp.register_forward_hook(lambda *_: heard.append("the script's hook"))
+        for stop in (
+            observer.before_wrapper.listen(Listener.HOOKING, lambda _: heard.append(1)),
+            observer.before_forward(ddp, Listener.MUTING, lambda _: heard.append(2)),
+            observer.after_forward(ddp, Listener.MUTING, lambda: heard.append(3)),
+            observer.after_wrapper.listen(Listener.HOOKING, lambda *_: heard.append(4)),
+        ):
+            undo.callback(stop)
+        ddp(torch.ones(1))
+        ddp.forward(torch.ones(1))
+        with pytest.raises(TypeError):
+            ddp.forward("no tensor")
+    assert heard == [1, 2, "the script's hook", 3, 4, 1, 2, 3, 4, 1, 2, 3]
 
 
 def test_each_listener_hears_of_the_files_of_its_own_thread(tmp_path):

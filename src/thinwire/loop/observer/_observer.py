@@ -17,6 +17,7 @@ import importlib
 import io
 import os
 import sys
+import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, TypeAlias
 
@@ -60,7 +61,7 @@ class Observer:
         sampler: around `iter(sampler)` of a DistributedSampler.
         batch: around `next()` on a loader's iterator.
         indices: around that iterator's draw of a batch's indices.
-        before_wrapper: a DDP module is called, before any of its hooks.
+        before_wrapper: a DDP module or its `forward` is called, before any of its hooks.
         after_wrapper: that call has returned; also gets the output.
         scaling: a GradScaler is about to scale a loss.
         backward: around `torch.autograd.backward`.
@@ -143,12 +144,21 @@ class Observer:
     # The wrappers.
 
     def _watch_wrappers(self) -> Undo:
+        called: weakref.WeakSet[nn.Module] = weakref.WeakSet()  # those on their way to `forward`
+
         def begin(ddp: nn.Module, args: Any, kwargs: Any) -> None:
             self.before_wrapper.tell(Forward.of(ddp, args, kwargs))
+            called.add(ddp)
 
         def end(ddp: nn.Module, args: Any, kwargs: Any, output: Any) -> None:
             self.after_wrapper.tell(Forward.of(ddp, args, kwargs), output)
 
+        def arrive(ddp: nn.Module) -> bool:
+            was_called = ddp in called
+            called.discard(ddp)
+            return was_called
+
+        has_come_by_call: Any = torch.compiler.disable(arrive)
         before: Any = torch.compiler.disable(begin)
         after: Any = torch.compiler.disable(end)
 
@@ -159,7 +169,29 @@ class Observer:
             after(ddp, args, kwargs, output)
             return output
 
-        return patch(f"{_DDP}.__call__", call)
+        def forward(plain: Any, ddp: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+            if has_come_by_call(ddp):
+                return plain(ddp, *args, **kwargs)
+            return self._on_direct_forward(plain, ddp, args, kwargs)
+
+        undo = contextlib.ExitStack()
+        undo.callback(patch(f"{_DDP}.__call__", call))
+        undo.callback(patch(f"{_DDP}.forward", forward))
+        return undo.close
+
+    def _on_direct_forward(self, plain: Any, ddp: nn.Module, args: Any, kwargs: Any) -> Any:
+        """DDP trains as well through `ddp.forward(x)`, for which torch calls none of its hooks.
+        Only thinwire's are made up for, since the script's own would not have run."""
+        self.before_wrapper.tell(Forward.of(ddp, args, kwargs))
+        try:
+            if (before := _hook_of(ddp, _BeforeForward)) is not None:
+                before(ddp, args, kwargs)
+            output = plain(ddp, *args, **kwargs)
+        finally:
+            if (after := _hook_of(ddp, _AfterForward)) is not None:
+                after()
+        self.after_wrapper.tell(Forward.of(ddp, args, kwargs), output)
+        return output
 
     def _on_scale(self, plain: Any, scaler: torch.GradScaler, outputs: Any) -> Any:
         self.scaling.tell(scaler)
@@ -299,6 +331,10 @@ class _AfterForward:
         self.event.tell()
 
 
+def _hook_of(module: nn.Module, kind: type[_BeforeForward] | type[_AfterForward]) -> Any:
+    return next((hook for hook in hooks_on(module) if isinstance(hook, kind)), None)
+
+
 def _listen_to(
     model: nn.Module,
     kind: type[_BeforeForward] | type[_AfterForward],
@@ -308,7 +344,7 @@ def _listen_to(
     """The module itself holds the hook with its listeners, so nothing else keeps it alive."""
     undo = contextlib.ExitStack()
     for module in members(model):
-        hook = next((x for x in hooks_on(module) if isinstance(x, kind)), None) or kind(module)
+        hook = _hook_of(module, kind) or kind(module)
         undo.callback(hook.event.listen(listener, function))
     return undo.close
 
