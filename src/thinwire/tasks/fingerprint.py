@@ -24,6 +24,7 @@ import torch
 from torch.utils.data import Dataset, IterableDataset
 
 from thinwire._base.system.names import comparable_path, text_size
+from thinwire._base.torch_internals import without_subclasses
 from thinwire.tasks.base import Task
 from thinwire.tasks.text import AbstractText
 
@@ -76,7 +77,8 @@ def data_difference(first: Mapping[str, str], second: Mapping[str, str]) -> str:
 def sample_digest(sample: Any) -> str:
     """8 hex digits of tensors, arrays, images, texts and numbers in any containers."""
     digest = _Digest()
-    digest.add(sample)
+    with without_subclasses():  # a subclass may refuse to be sliced
+        digest.add(sample)
     return digest.hex()
 
 

@@ -21,7 +21,7 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from thinwire._base.advice import worded
-from thinwire._base.torch_internals import tree_leaves
+from thinwire._base.torch_internals import tree_leaves, without_subclasses
 from thinwire.loop.base._control import AbstractGather, Control, LoopComm
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
@@ -288,7 +288,8 @@ def digest_of(value: Any) -> str | None:
     """16 hex digits that differ where two objects hold different data, or with luck where large
     ones do; None for what can't be looked into. Runs none of the objects' own code."""
     digest = _Digest()
-    return digest.hash.hexdigest() if digest.take(value) else None
+    with without_subclasses():
+        return digest.hash.hexdigest() if digest.take(value) else None
 
 
 class _Digest:

@@ -207,6 +207,9 @@ class Observer:
         return undo.close
 
     def _on_backward(self, plain: Any, loss: torch.Tensor, *args: Any, **kwargs: Any) -> None:
+        if torch.overrides.has_torch_function_unary(loss):
+            plain(loss, *args, **kwargs)  # its subclass, or a mode, passes the call back to here
+            return
         note_activations(loss.device)
         plain(loss, *args, **kwargs)
         if loss.numel() == 1 and not loss.is_meta:
