@@ -322,6 +322,7 @@ def _start_journal(
         params=lambda: [loop.flat.params_P],
         agree=loop.method.traits.agree,
         length=lambda: loop.length.told or told or loop.length.scheduled(),
+        is_scheduled=lambda: not (loop.length.told or told),
         servers=loop.servers,
     )
     if (journal := start_journal(training, wanted, part=count_trainings() or None)) is not None:

@@ -71,6 +71,7 @@ class Training:
         params: returns the trained parameters.
         agree: whether all ranks must end with equal parameters.
         length: returns the steps of the whole training, or 0 if they are unknown.
+        is_scheduled: returns whether only a learning-rate schedule gives that length.
         servers: the byte meters of the parameter servers in this process.
         timed: whether thinwire sees the exchanges. It doesn't see those of a script's own hook.
     """
@@ -83,6 +84,7 @@ class Training:
     params: Callable[[], Sequence[torch.Tensor]]
     agree: bool
     length: Callable[[], int]
+    is_scheduled: Callable[[], bool] = lambda: False
     servers: Sequence[Meter] = ()
     timed: bool = True
 

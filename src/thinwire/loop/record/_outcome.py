@@ -135,6 +135,7 @@ def progress_line(
     hosts: Sequence[Host],
     own: int,
     loss: float | None = None,
+    is_scheduled: bool = False,
 ) -> str:
     """The step, the time left, the loss, and one host's share of the work and its waiting.
 
@@ -145,15 +146,20 @@ def progress_line(
         hosts: The counters of all hosts; none while some are unknown.
         own: The index of the host that prints the line.
         loss: The latest, if any is known.
+        is_scheduled: Whether the length is a learning-rate schedule's. A script may end elsewhere,
+            as when it resumes with a new schedule.
 
     >>> fast = Counters(samples=60, elapsed=10, busy=9)
     >>> slow = Counters(samples=20, elapsed=10, busy=10)
     >>> progress_line(40, 100, 15.0, [Host("a", [fast]), Host("b", [slow])], 0, 1.5)
     'step 40 of 100, 15 s left, loss 1.5; a does 75 % and waits 10 %'
+    >>> progress_line(40, 100, 15.0, [], 0, is_scheduled=True)
+    "step 40 of the schedule's 100, 15 s left"
     """
     text = f"step {step}"
     if step <= length:
-        text += f" of {length}, {time_words(float(math.ceil(seconds_left)))} left"
+        whose = "the schedule's " if is_scheduled else ""
+        text += f" of {whose}{length}, {time_words(float(math.ceil(seconds_left)))} left"
     if loss is not None:
         text += f", loss {loss:.4g}"
     if len(hosts) > 1:  # a single host has nobody to be compared with

@@ -271,7 +271,8 @@ class Progress:
             counters = since(counters, self._earlier[0])
         hosts = self._by_host(counters) if is_known and self._training.timed else []
         own = next(index for index, ranks in enumerate(self._hosts) if self._comm.rank in ranks)
-        return progress_line(step, length, (length - step) * step_time, hosts, own, self._loss)
+        left, is_scheduled = (length - step) * step_time, self._training.is_scheduled()
+        return progress_line(step, length, left, hosts, own, self._loss, is_scheduled)
 
     def _aligned(self) -> list[Counters]:
         """Copies of all ranks' counters, which are about equally old. A lost rank's are empty."""
