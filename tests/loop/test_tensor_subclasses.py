@@ -36,3 +36,19 @@ def test_a_loss_is_heard_once_and_as_a_plain_tensor():
         weight.sum().backward()
     stop()
     assert [(type(loss), loss.item()) for loss in losses] == [(torch.Tensor, 2.0)] * 2
+
+
+@pytest.mark.parametrize("name", ["backward", "grad"])
+def test_a_backward_pass_is_heard_once(name):
+    def note(plain, loss, *args, **kwargs):
+        calls.append(name)
+        return plain(loss, *args, **kwargs)
+
+    calls = []
+    weight = torch.ones(2, requires_grad=True)
+    event = observer.backward if name == "backward" else observer.gradient
+    stop = event.listen(Listener.UNEQUAL, note)
+    for _ in range(2):
+        getattr(torch.autograd, name)(weight.as_subclass(Annotated).sum(), inputs=[weight])
+    stop()
+    assert len(calls) == 2

@@ -31,7 +31,7 @@ from torch.optim.optimizer import (
 from thinwire._base.devices import note_activations
 from thinwire._base.patches import COLLECTIVES, WRITERS
 from thinwire._base.patching import patch, patch_everywhere, this_thread
-from thinwire._base.torch_internals import CLIP, NEXT_BATCH, NEXT_INDICES, UNSCALE
+from thinwire._base.torch_internals import CLIP, NEXT_BATCH, NEXT_INDICES, UNSCALE, tree_leaves
 from thinwire.loop.observer import _listeners as order
 from thinwire.loop.observer._calls import Collective, Forward
 from thinwire.loop.observer._events import Event, Undo
@@ -97,8 +97,8 @@ class Observer:
 
         self._scale = _Shared(lambda: patch(f"{_SCALER}.scale", self._on_scale))
         self.scaling = Event[Callable[[torch.GradScaler], object]](order.SCALING, self._scale.use)
-        self.backward = _around(order.BACKWARD, "torch.autograd.backward")
-        self.gradient = _around(order.BACKWARD, "torch.autograd.grad")
+        self.backward = _around_pass("torch.autograd.backward")
+        self.gradient = _around_pass("torch.autograd.grad")
         self.loss = Event[Callable[[torch.Tensor], object]](order.LOSS, self._watch_losses)
         self.clipping = Event[Callable[[list[torch.Tensor]], list[torch.Tensor]]](
             order.GRADIENTS, lambda _: patch(CLIP, self._on_clipping)
@@ -266,6 +266,26 @@ class Observer:
 
 def _around(listeners: Sequence[Listener], target: str, owner: Any = None) -> Event[Around]:
     return Event[Around](listeners, lambda event: patch(target, event.around, on=owner))
+
+
+def _around_pass(target: str) -> Event[Around]:
+    """torch hands a backward pass to a tensor's subclass or a mode, which calls the wrapper again.
+    Listeners hear only of the first call, or a loss would be weighted twice."""
+    handed_over: set[tuple[int, int]] = set()
+
+    def once(event: Event[Around], plain: Any, /, *args: Any, **kwargs: Any) -> Any:
+        thread = this_thread()
+        if thread in handed_over:
+            handed_over.remove(thread)
+            return plain(*args, **kwargs)
+        if torch.overrides.has_torch_function(tree_leaves((args, kwargs))):
+            handed_over.add(thread)
+        try:
+            return event.around(plain, *args, **kwargs)
+        finally:
+            handed_over.discard(thread)
+
+    return Event[Around](order.BACKWARD, lambda x: patch(target, functools.partial(once, x)))
 
 
 def _on_step(
