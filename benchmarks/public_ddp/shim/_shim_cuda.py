@@ -65,6 +65,11 @@ def pretend_cuda(torch: Any) -> None:
     wrap(torch.amp.GradScaler, "__init__", move)
 
 
+def pretend_two_gpus(torch: Any) -> None:
+    """For a program that refuses a host with one GPU, whatever the number of hosts."""
+    _answer_program(torch.accelerator, "device_count", 2)
+
+
 def _answer_program(api: Any, name: str, answer: Any) -> None:
     """Libraries, and thinwire among them, still get the true answer."""
     plain = getattr(api, name)

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
-from _shim_cuda import pretend_cuda, use_gloo
+from _shim_cuda import pretend_cuda, pretend_two_gpus, use_gloo
 from _shim_pace import SETTINGS, note_loss, note_steps, pace
 from _shim_patching import add_module, after_import, ignore_argument, wrap
 
@@ -82,7 +82,7 @@ def mingpt() -> None:
         wrap(module.GPT, "forward", forward)
         pace(module.GPT)
 
-    after_import("torch", pretend_cuda)
+    after_import("torch", pretend_two_gpus if SETTINGS.get("has_cuda") else pretend_cuda)
     after_import("model", change_model)
     add_module("boto3")  # only for snapshots on S3
 
