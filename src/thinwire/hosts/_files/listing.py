@@ -87,4 +87,6 @@ def _ending(name: str) -> str:
 def some(names: Sequence[str], limit: int = 5) -> str:
     """The first few names on one line, and the number of the others."""
     others = f" and {len(names) - limit:,} more" if len(names) > limit else ""
-    return printable(", ".join(names[:limit]), lines=False) + others
+    # A lone dot would pass for the end of a sentence that lacks its names.
+    shown = [". (the rest of the working folder)" if x == "." else x for x in names[:limit]]
+    return printable(", ".join(shown), lines=False) + others

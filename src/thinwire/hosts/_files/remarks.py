@@ -69,9 +69,7 @@ def remarks_on(selection: Selection, named: Sequence[Path], doubtful: Iterable[P
         for path in paths:
             helps = reason != _FIXED_PATH and selection.send_adds(path)
             remedy = "; --send adds it" if helps else ""
-            # A lone dot would pass for the end of a sentence that lacks its names.
-            gloss = " (the rest of the working folder)" if path == selection.root else ""
-            lines.setdefault(reason + remedy, []).append(selection.shown(path) + gloss)
+            lines.setdefault(reason + remedy, []).append(selection.shown(path))
             if helps and "output" not in reason:
                 unsent.append(selection.shown(path))
     texts = [f"not sent ({reason}): {some(names, _MAX_NAMES)}" for reason, names in lines.items()]
