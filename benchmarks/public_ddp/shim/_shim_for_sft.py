@@ -4,12 +4,19 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from typing import Any
 
 from _shim_pace import pace
 from _shim_patching import after_import
 
 
+def _avoid_triton(kernels: Any) -> None:
+    """The stand-in would interpret a program for each token. TRL has the same loss in torch."""
+    kernels._use_triton = lambda device: False
+
+
 def prepare() -> None:
+    after_import("trl.kernels.chunked_logprob", _avoid_triton)
     # The trainer replaces the model's forward pass, and computes its layers again in backward.
     after_import("torch", lambda torch: pace(torch.nn.Embedding))
 
