@@ -68,7 +68,7 @@ CASE = Case(
         commit="v0.14.1",
         folder="references/detection",
         command="train.py --data-path {data} --model tiny_rcnn --epochs {epochs} "
-        "--batch-size {batch} --workers 0 --lr 0.05 --lr-steps 2",
+        "--batch-size {batch} --workers 0 --opt adamw --lr 0.007 --lr-steps 2",
         write_data=write_data,
         batch=8,
     ),
