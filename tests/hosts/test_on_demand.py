@@ -129,6 +129,27 @@ def test_new_files_are_shown_from_the_training_on_and_go_when_rank_0_removes_the
     assert [Path(name).read_text() for name in glob.glob("out/best_*")] == ["2"]
 
 
+def test_a_checkpoints_folder_goes_when_rank_0_removes_it_but_this_hosts_own_part_stays(run):
+    def metadata():
+        folders = sorted(Path("out").iterdir())
+        return [x.read_text() for f in folders for x in f.iterdir() if x.suffix == ".yaml"]
+
+    write(run.first, {"out/1/net.ckpt": "", "out/1/meta.yaml": "1"})
+    os.utime(run.first / "out/1/meta.yaml", (1, 1))
+    run.start(own={"out/1/meta.yaml": "1"})  # the copy of an earlier run
+    run.files.on_training()
+    assert metadata() == ["1"]
+    for epoch in (2, 3):
+        for _ in range(40):  # so that the next question would have to wait
+            metadata()
+        run.save({f"out/{epoch}/net.ckpt": "", f"out/{epoch}/meta.yaml": str(epoch)})
+        shutil.rmtree(run.first / f"out/{epoch - 1}")
+        Path(f"out/{epoch}/own.txt").write_text("rank 1")
+        assert metadata() == [str(epoch)]
+    assert not (run.joiner / "out/1").exists()
+    assert run.end() == ["out/2/own.txt", "out/3/meta.yaml", "out/3/own.txt"]
+
+
 def test_rank_0s_absolute_path_leads_to_the_joiners_copy(run):
     write(run.first, {"out/best.ckpt": "best"})
     run.start(top="/no/such/home")

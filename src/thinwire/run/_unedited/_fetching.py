@@ -228,6 +228,7 @@ class FirstHostsFiles:
         if not os.access(os.path.dirname(os.path.abspath(path)), os.F_OK):
             with self._asking():
                 file.parent.mkdir(parents=True, exist_ok=True)
+                self._in_vain.clear()  # rank 0 has made that folder, so it has news
             if os.path.abspath(path) != str(file):
                 path = str(file)
         # A log that grows in each step would cost a notice in each step.
@@ -387,8 +388,24 @@ class FirstHostsFiles:
                 self._show(folder / name, entry)
         if self._trains and entries:
             for path in folder.iterdir():
-                if path.name not in entries and WEIGHTS.search(path.name) and self._is_copy(path):
-                    path.unlink(missing_ok=True)  # rank 0 keeps only its latest checkpoints
+                if path.name not in entries:
+                    self._remove_copies(path)  # rank 0 keeps only its latest checkpoints
+
+    def _remove_copies(self, path: Path) -> None:
+        """Remove what the first host has shown at this path, and no longer shows."""
+        if not path.is_dir():
+            if WEIGHTS.search(path.name) and self._is_copy(path):
+                path.unlink(missing_ok=True)
+        elif self._shown.pop(path, None) is not None:
+            for inner in sorted([path, *path.rglob("*")], reverse=True):
+                self._listings.pop(inner, None)  # or its placeholders could come back
+                with contextlib.suppress(OSError):
+                    # What an earlier run has fetched is not marked as a copy.
+                    is_old = inner in self._shown and inner.stat().st_mtime_ns < self._began
+                    if inner.is_dir():
+                        inner.rmdir()  # only if it is empty
+                    elif self._is_copy(inner) or (is_old and not self._is_users_folder):
+                        inner.unlink()
 
     def _show(self, path: Path, entry: Entry) -> None:
         if entry.kind == "large" or not self._is_writable(path):
