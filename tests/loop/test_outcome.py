@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 
-from thinwire.loop.record._outcome import Counters, Host, aligned, progress_line, summarize
+from thinwire.loop.record._outcome import Counters, Host, aligned, progress_line, since, summarize
 from thinwire.loop.record._progress import Progress
 from thinwire.wire.meter import Meter
 
@@ -119,6 +119,13 @@ def test_one_hosts_set_up_doesnt_pair_its_work_with_the_others_earlier_work():
     joiner.setup = 20.0
     own, other = aligned([rank(30, 1, 30), joiner], 0, [rank(10, 1, 10), rank(20, 1, 20)])
     assert "a does 75 %" in progress_line(30, 0, 0.0, [Host("a", [own]), Host("b", [other])], 0)
+
+
+def test_a_rank_that_was_unheard_at_first_doesnt_count_for_a_longer_time_than_this_one():
+    first, own, other = rank(1, 1, 1), rank(10, 1, 10), rank(10, 1, 10)
+    first.setup = own.setup = other.setup = 20.0
+    own, other = since([own, other], [first, Counters()])
+    assert "a does 50 %" in progress_line(10, 0, 0.0, [Host("a", [own]), Host("b", [other])], 0)
 
 
 def test_planning_is_no_part_of_a_machines_time_alone_and_a_servers_bytes_count():

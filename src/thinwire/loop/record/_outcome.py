@@ -115,6 +115,9 @@ def since(counters: Sequence[Counters], earlier: Sequence[Counters]) -> list[Cou
     pairs = list(zip(counters, earlier, strict=True))
     if any(0 < now.elapsed <= then.elapsed for now, then in pairs):
         return list(counters)
+    # Or only a rank that was unheard then would count with its first step, and that step's set-up.
+    if any(now.elapsed and not then.elapsed for now, then in pairs):
+        return list(counters)
     return [
         Counters(
             samples=now.samples - then.samples,
