@@ -158,6 +158,7 @@ register(
     "While a method trains inside DDP",
     Row(_DDP, "reducer logger", "to free the buckets until DDP exchanges gradients again"),
     Row(_DDP, "__call__", "to learn that a rank is about to wait in another model's wrapper"),
+    Row("json.JSONEncoder", "iterencode", "to leave the method's state out of an optimizer's JSON"),
     Row(_DDP, "forward", "to see a pass for which the script calls this method directly"),
     Row("torch.optim.Optimizer", "add_param_group", "to notice a script's further optimizers"),
     Row(

@@ -23,7 +23,7 @@ from torch.optim import Optimizer
 
 from thinwire._base.advice import worded
 from thinwire._base.observing import tell
-from thinwire._base.patching import patch, substitute
+from thinwire._base.patching import patch, substitute, this_thread
 from thinwire._base.torch_internals import tree_leaves, tree_map_only
 from thinwire.checkpoints._files import read_file, write_file
 from thinwire.checkpoints.fingerprints import fingerprint
@@ -212,6 +212,20 @@ def watch_loads(accelerator: Any) -> None:
     accelerator.register_load_state_pre_hook(note)
 
 
+def _encode_without(
+    group: dict[str, Any], key: str, thread: object, plain: Any, /, *args: Any, **kwargs: Any
+) -> Any:
+    """Leave the method's state out where a script writes its parameter groups as JSON. That can't
+    hold tensors, and its reader may refuse a further key."""
+    if this_thread() != thread or key not in group:  # the script's thread may be pickling the group
+        return plain(*args, **kwargs)
+    parts = group.pop(key)
+    try:
+        return list(plain(*args, **kwargs))
+    finally:
+        group[key] = parts
+
+
 class ScriptCheckpoints:
     """Carries a hook's state in the checkpoints of a script that owns its loop.
 
@@ -226,6 +240,7 @@ class ScriptCheckpoints:
         self._loaded: dict[int, Part] | None = None
         self._saving: dict[int, Part] | None = None
         self._trained = self._by_thinwire = False
+        self._until_training = hook.undo.enter_context(contextlib.ExitStack())
         taken = _keys_in.setdefault(self._optimizer, set())
         keys = (f"{KEY} {index}" if index else KEY for index in itertools.count())
         self._key = next(key for key in keys if key not in taken)
@@ -290,13 +305,18 @@ class ScriptCheckpoints:
                 self._hook.before_saving()
                 parts = {self._hook.comm.rank: self._hook.part()}
             if parts:
-                state["param_groups"][0].setdefault(self._key, parts)
+                group = state["param_groups"][0]
+                group.setdefault(self._key, parts)
+                self._until_training.close()
+                hide = partial(_encode_without, group, self._key, this_thread())
+                self._until_training.callback(patch("json.JSONEncoder.iterencode", hide))
 
     def _on_load(self, optimizer: Optimizer) -> None:
         self._by_thinwire = asked_by_thinwire()
 
     def before_training(self) -> None:
         """Resume from what was loaded since the last step: by now the model is loaded, too."""
+        self._until_training.close()
         in_folder = self._loaded and unless_stale(self._hook, self._loaded)
         parts = self._optimizer.param_groups[0].pop(self._key, in_folder)
         lacks = not (self._trained or self._by_thinwire) and self._optimizer.state

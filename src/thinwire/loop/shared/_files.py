@@ -19,6 +19,7 @@ import torch
 
 from thinwire._base.advice import method_words
 from thinwire.checkpoints.fingerprints import checksums
+from thinwire.loop.base._optimizer import state_tensors
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
 from thinwire.loop.shared._model import always_equal
@@ -90,6 +91,10 @@ class _Watch:
         dense = [p for p in every if type(p) is torch.Tensor and p.layout is torch.strided]
         params = {str(i): p for i, p in enumerate(dense) if p.is_floating_point() and not p.is_meta}
         shared = dict(zip(params, _are_shared(list(params.values())), strict=True))
+        if self.sharing is not None:  # a script may write its optimizer's state without the groups
+            moments = set(checksums(list(state_tensors(self.sharing.loop.optimizer).values())))
+            sums = checksums([x.tensor for x in items])
+            items = [x for x, checksum in zip(items, sums, strict=True) if checksum not in moments]
         # Buffers are rank 0's in the shared model, and a running mean resembles a bias.
         items = [x for x in items if x.key.rpartition(".")[2] not in self._buffers]
         items = [x for x in items if inside_round or x.tensor.is_floating_point()]
