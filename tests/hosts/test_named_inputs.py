@@ -186,3 +186,8 @@ def test_no_line_calls_a_checkpoint_unsent_that_follows_on_demand(project):
     project({"t.py": "", "out/checkpoint.pth": STATE, "out/log.txt": ""})
     bundle = for_ranks("--output_dir", "out", "--resume", "out/checkpoint.pth")
     assert (data_of(bundle), bundle.remarks) == (set(), [])
+
+
+def test_no_line_calls_a_checkpoints_settings_unsent_which_follow_with_it(project):
+    project({"t.py": "", "out/last/model.safetensors": STATE, "out/last/train.json": "{}"})
+    assert for_ranks("--output_dir=out", "--config_path=out/last/train.json").remarks == []

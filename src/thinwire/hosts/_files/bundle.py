@@ -306,7 +306,12 @@ class _Collector:
             return is_checkpoint(path) or (
                 is_output_folder(path) and bool(holds(path, is_checkpoint))
             )
-        return is_weights(path)
+        if is_weights(path):
+            return True
+        # So do the files beside weights that are left out, such as a checkpoint's settings.
+        is_inner = self._root in path.parent.parents and path in self._selection.left_out
+        siblings = path.parent.glob("*") if is_inner else ()
+        return any(is_weights(file) and self._selection.why_not(file) for file in siblings)
 
     def check_asked(self, text: str) -> None:
         for path in self._demanded(text):
