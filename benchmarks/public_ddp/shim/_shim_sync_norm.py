@@ -31,7 +31,8 @@ def _gather_stats(_: Any, means: Any, invstds: Any, *rest: Any) -> tuple[Any, An
 
 
 def _normalize(inputs: Any, weight: Any, bias: Any, mean: Any, invstd: Any, _: float) -> Any:
-    return ((inputs.movedim(1, -1) - mean) * invstd * weight + bias).movedim(-1, 1)
+    # autograd forbids an activation in place on a view.
+    return ((inputs.movedim(1, -1) - mean) * invstd * weight + bias).movedim(-1, 1).clone()
 
 
 def _backward_sums(grads: Any, inputs: Any, mean: Any, invstd: Any, *_: Any) -> tuple[Any, ...]:
