@@ -94,7 +94,7 @@ def source_of(loader: Any, size: int) -> Source:
     batches = batches.batch_sampler if by_batches else batches
     if isinstance(getattr(batches, "sampler", None), BatchSampler):  # repeated without end
         batches = batches.sampler
-    sampler = getattr(batches, "sampler", None) if batches is not None else None
+    sampler: Any = getattr(batches, "sampler", None) if batches is not None else None
     sampler = getattr(loader, "sampler", None) if sampler is None else sampler
     by_samples = any(getattr(part, "num_replicas", 1) == size for part in (sampler, batches))
     seed = getattr(sampler, "initial_seed", "") if by_batches else ""
