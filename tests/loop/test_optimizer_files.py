@@ -46,4 +46,4 @@ def test_moments_are_not_taken_for_an_average_of_the_weights():
     with said() as messages:
         safetensors.torch.save(flat)
     tw.finish()
-    assert "resemble" not in str(messages)
+    assert "resemble" not in str(messages())
