@@ -1,10 +1,9 @@
 """RT-DETRv2's train.py, with synchronized batch norm, a moving average and a barrier at its exit.
 
-    pip install --target CLONES/site-rtdetr --no-deps pycocotools==2.0.11
-
 Its configuration includes that of ResNet-18, and keeps one block of the backbone, one level of
 features and two decoder layers. It has DETR's small images, and only flips them. So short a
 training has a low mAP, so its moving average is judged by its own loss on held-out images.
+It needs no further package.
 """
 
 from __future__ import annotations

@@ -19,6 +19,8 @@ def prepare() -> None:
     after_import("torch", pretend_cuda)
     after_import("torch", allow_sync_norm)
     after_import("torch", _drop_output_device)
+    # torchvision reads the annotations by pycocotools, and the evaluator needs its own class.
+    after_import("faster_coco_eval", lambda x: x.init_as_pycocotools())
     after_import("src.nn.backbone.presnet", lambda x: x.ResNet_cfg.update({18: [1]}))
     after_import("src.zoo.rtdetr.rtdetr", lambda x: pace(x.RTDETR))
 
