@@ -85,4 +85,4 @@ def score(file: str) -> float:
     # The file holds the scheduler itself.
     model.load_state_dict(torch.load(file, weights_only=False)["model"])
     images, labels = _digits(2048, 3).tensors
-    return 100 * _accuracy(model(images).argmax(1), labels)
+    return model.loss_fn(model(images), labels)
