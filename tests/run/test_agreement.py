@@ -186,3 +186,14 @@ def test_a_script_that_may_have_divided_its_batch_is_not_told_that_it_grows(monk
     facts = Facts(division=source_of(loader, 2).division, length=len(data))
     text = describe_change([facts] * 2, None)
     assert text.endswith("their batches have 8 samples together. An epoch has 3 batches")
+
+
+def test_a_batch_sampler_of_the_script_gets_no_exact_length():
+    class WholeBatches(torch.utils.data.BatchSampler):
+        def __iter__(self):
+            return (batch for batch in super().__iter__() if len(batch) == self.batch_size)
+
+    data = range(20)
+    loader = DataLoader(data, batch_sampler=WholeBatches(DistributedSampler(data, 2, 0), 4, False))
+    facts = Facts(division=source_of(loader, 2).division, length=len(data))
+    assert "An epoch has about 3 batches" in describe_change([facts] * 2, None)

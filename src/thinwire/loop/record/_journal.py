@@ -443,8 +443,15 @@ def num_samples(batch: Any) -> int:
     >>> padded = SimpleNamespace(images=torch.ones(4, 3))
     >>> num_samples([padded]), num_samples([padded, torch.ones(5)]), num_samples(["text"])
     (4, 5, 0)
+    >>> num_samples([[torch.ones(3, 8, 9), torch.ones(3, 9, 8)], [{"label": 0}, {"label": 1}]])
+    2
     """
     parts = batch if isinstance(batch, list | tuple) else [batch]
+    # Samples of different shapes come unstacked, beside a list with a target for each.
+    match parts:
+        case [[torch.Tensor(), *_] as inputs, [Mapping(), *_] as targets, *_]:
+            if len(inputs) == len(targets):
+                return len(inputs)
     # torch looks into dicts, but not into other mappings, such as a tokenizer's output.
     leaves = tree_leaves([dict(part) if isinstance(part, Mapping) else part for part in parts])
     # A script's own class may hold the batch, as for padded images with their mask.

@@ -112,6 +112,7 @@ def source_of(loader: Any, size: int) -> Source:
         seed=str(seed),
         batch=batch if isinstance(batch, int) else 0,
         may_drop=any(getattr(part, "drop_last", False) is True for part in (sampler, batches))
+        or (batches is not None and type(batches) is not BatchSampler)
         or (by_samples and not isinstance(sampler, DistributedSampler)),
         drawn=drawn,
     )
