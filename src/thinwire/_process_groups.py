@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import os
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -81,10 +82,18 @@ def _seconds(timeout: timedelta | None) -> float:
     return timeout.total_seconds() if timeout else 1800.0
 
 
+def _true_rank(rank: int, size: int) -> int:
+    """A script for one host may give its LOCAL_RANK as its rank. Then no group would ever form."""
+    if os.environ.get("WORLD_SIZE") == str(size) and os.environ.get("LOCAL_RANK") == str(rank):
+        return int(os.environ.get("RANK", rank))
+    return rank
+
+
 def _open_store(call: _Call, given: dict[str, Any]) -> Any:
     from thinwire.wire.process_group import reaching_store
     from thinwire.wire.store import invited_store, store_client
 
+    given["rank"] = _true_rank(given["rank"], given["world_size"])
     place = given["hostname"], given["port"], given["rank"], given["world_size"]
     with reaching_store(*place, _seconds(given["timeout"])) as address:
         given["hostname"] = address
@@ -99,6 +108,7 @@ def _open_store(call: _Call, given: dict[str, Any]) -> Any:
 
 def _make_group(call: _Call, given: dict[str, Any]) -> Any:
     from thinwire._backend.group import WireGroup, use_wire
+    from thinwire.wire._warning import warn
     from thinwire.wire.backend_choice import WIRE, resolved
     from thinwire.wire.process_group import agree
     from thinwire.wire.store import lasting_timeout
@@ -109,6 +119,14 @@ def _make_group(call: _Call, given: dict[str, Any]) -> Any:
     backend = str(given["backend"])
     c10d = sys.modules["torch.distributed.distributed_c10d"]
     if not c10d.is_initialized():
+        rank = _true_rank(given["group_rank"], given["group_size"])
+        if rank != given["group_rank"]:
+            warn(
+                f"the script gives init_process_group rank={given['group_rank']}, which is its "
+                f"LOCAL_RANK. It gets rank {rank} instead. If it chooses its GPU by its rank, "
+                "change that to LOCAL_RANK"
+            )
+            given["group_rank"] = rank
         place = given["store"], given["group_rank"], given["group_size"]
         agreement = agree(*place, backend, _state.interface, _seconds(given["timeout"]))
         _state.backend = agreement.backend

@@ -9,6 +9,7 @@ import queue
 import shutil
 import sys
 import time
+from datetime import timedelta
 from pathlib import Path
 from subprocess import PIPE
 from unittest.mock import patch
@@ -72,6 +73,18 @@ def test_hosts_with_and_without_a_gpu_agree_on_gloo_for_good(frameworks):
         ("gloo", 3, [[0, 0, 2, 2]] * 2, [line]),
         ("gloo", 3, [[0, 0, 2, 2]] * 2, []),
     ]
+
+
+def with_local_rank(rank, size):
+    with patch("thinwire.wire._warning.warn") as warn:
+        local_rank = int(os.environ["LOCAL_RANK"])
+        dist.init_process_group("gloo", rank=local_rank, timeout=timedelta(seconds=20))
+    dist.all_reduce(total := torch.tensor(rank + 1))
+    return dist.get_rank(), total.item(), warn.call_count
+
+
+def test_a_script_for_one_host_that_gives_its_local_rank_gets_its_true_rank():
+    assert run_processes(with_local_rank, 2, env=OWN_HOST) == [(0, 3, 0), (1, 3, 1)]
 
 
 def agreed(rank, size):
