@@ -12,6 +12,7 @@ import weakref
 from collections.abc import Mapping
 from typing import Any, TypeAlias
 
+import numpy as np
 import torch
 from torch.optim import SGD, Optimizer
 from torch.optim.lr_scheduler import LRScheduler
@@ -25,7 +26,7 @@ _OF_SCHEDULERS = ("lr", "max_lr", "min_lr", "max_momentum", "base_momentum", "sw
 
 
 def settings_of(optimizer: Optimizer) -> Settings:
-    """The numbers, flags and texts of each parameter group; one-element tensors as numbers."""
+    """The numbers, flags and texts of each parameter group; one-element arrays as numbers."""
     return [
         {
             k: plain
@@ -39,8 +40,12 @@ def settings_of(optimizer: Optimizer) -> Settings:
 def _plain(value: Any) -> Any:
     if isinstance(value, torch.Tensor):
         return float(value) if value.numel() == 1 else None
+    # A schedule may be an array. Its float64 is a subclass of float, which no message can hold.
+    if isinstance(value, np.generic | np.ndarray):
+        value = value.item() if value.size == 1 else None
     if isinstance(value, tuple):
-        return list(value) if all(isinstance(v, (int, float)) for v in value) else None
+        parts = [_plain(part) for part in value]
+        return parts if all(isinstance(part, (int, float)) for part in parts) else None
     return value if isinstance(value, (bool, int, float, str)) else None
 
 
