@@ -2,7 +2,8 @@
 
 It needs no further package, and resumes from its output folder without a flag. Its ViT has one
 layer, its head is narrow, and its three crops have a 16th of their sides. Its file is judged by its
-teacher: by the script's own loss between that teacher's views of held-out images.
+teacher: by the script's own loss between that teacher's views of held-out images. That loss falls
+less after the stop than it differs between seeds, so it shows only a gross fault.
 """
 
 from __future__ import annotations
