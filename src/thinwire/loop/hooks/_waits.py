@@ -41,7 +41,8 @@ REMEDIES = {
     ),
     "_check_time_remaining": 'Give Lightning\'s Timer interval="epoch", in place of max_time',
     "check_trigger": "Call check_trigger() {seldom}",
-    "torch.nn.modules.batchnorm": "Use BatchNorm in place of SyncBatchNorm",
+    # Its function is among the callers in both passes, and its layer only in the forward pass.
+    "torch.nn.modules._functions": "Use BatchNorm in place of SyncBatchNorm",
     "trainer.connectors.logger_connector.result": (
         "In training_step, log with sync_dist=False or with on_step=False"
     ),
@@ -197,4 +198,5 @@ def _site(name: str, frame: FrameType | None) -> tuple[str, str, str] | None:
         code="Make that call {seldom}",
         flags="If an option of the script says how often, set it to {interval}",
     )
-    return name, place, remedy or otherwise
+    # On a GPU that pass has a thread of its own, in which the script has no frame.
+    return name, place or "the backward pass", remedy or otherwise
