@@ -95,7 +95,7 @@ def test_a_checkpoint_that_the_first_host_has_removed_is_not_resumed_from_a_join
     removed = ["out/checkpoint-8", "old/0001-step-5-ab12", "elsewhere/up1/far/best.ckpt"]
     for name in kept + removed:
         (b.received / name).mkdir(parents=True)
-    b.join(a.host("t.py")).ends_with(0, "no longer has")
+    b.join(a.host("t.py")).ends_with(0, " lacks ")
     assert [name for name in kept + removed if (b.received / name).exists()] == kept
     assert all((b.received / ".set-aside" / name).exists() for name in removed)
 

@@ -133,6 +133,6 @@ def set_aside(folder: Path, names: Sequence[str], first: str) -> str:
         except OSError as error:
             raise InputError(f"{folder / name} can't be moved: {error.strerror}") from None
     return (
-        f"{first} no longer has {some(names)}, or has another version, so this machine's copy was "
+        f"{first} lacks {some(names)}, or has another version, so this machine's copy was "
         f"moved to {folder / SET_ASIDE}"
     )
