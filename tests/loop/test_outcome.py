@@ -17,6 +17,7 @@ def rank(steps, step_time, elapsed, warm_up=0.0, batch=10, sent=0):
         steps=steps,
         elapsed=elapsed,
         busy=steps * step_time + warm_up,
+        first_elapsed=elapsed / steps,
         first_samples=batch,
         first_busy=first,
         sent=sent,
@@ -142,3 +143,10 @@ def test_planning_is_no_part_of_a_machines_time_alone_and_a_servers_bytes_count(
         progress.stepped(step)
     assert progress._counters[0].rate_alone == pytest.approx(20)
     assert progress._counters[0].sent >= server.sent
+
+
+def test_a_host_that_begins_late_gets_no_larger_share_in_the_first_line():
+    early = Counters(samples=70, elapsed=10, first_samples=10, first_elapsed=6)
+    late = Counters(samples=30, elapsed=4.5, first_samples=10, first_elapsed=0.5)
+    hosts = [Host(name, [own]) for name, own in zip("ab", since([early, late]), strict=True)]
+    assert "b does 25 %" in progress_line(9, 0, 0.0, hosts, 1)

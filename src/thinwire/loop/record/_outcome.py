@@ -37,7 +37,7 @@ class Counters(msgspec.Struct, kw_only=True):
         elapsed: seconds.
         setup: the seconds of thinwire's set-up, which `elapsed` leaves out.
         busy: those seconds in which it did what it would also do alone.
-        first_samples, first_busy: the same for the first step.
+        first_samples, first_elapsed, first_setup, first_busy: the same for the first step.
         sent: bytes, by the method and by torch's group on the wire.
         final: whether the rank's training has ended.
     """
@@ -48,6 +48,8 @@ class Counters(msgspec.Struct, kw_only=True):
     setup: float = 0.0
     busy: float = 0.0
     first_samples: float = 0.0
+    first_elapsed: float = 0.0
+    first_setup: float = 0.0
     first_busy: float = 0.0
     sent: int = 0
     final: bool = False
@@ -56,6 +58,17 @@ class Counters(msgspec.Struct, kw_only=True):
     def wall_time(self) -> float:
         """Seconds with the set-up. One rank's set-up may take long, while the others train."""
         return self.elapsed + self.setup
+
+    @property
+    def first_step(self) -> Counters:
+        """The counters at the end of the first step, which the ranks reach together. They begin it
+        apart, and one of them then waits for the other."""
+        return Counters(
+            samples=self.first_samples,
+            elapsed=self.first_elapsed,
+            setup=self.first_setup,
+            busy=self.first_busy,
+        )
 
     @property
     def rate_alone(self) -> float:
@@ -110,14 +123,12 @@ def aligned(counters: Sequence[Counters], rank: int, history: Iterable[Counters]
     return [*counters[:rank], own, *counters[rank + 1 :]]
 
 
-def since(counters: Sequence[Counters], earlier: Sequence[Counters]) -> list[Counters]:
-    """All ranks' work since earlier counters, or all of it if a rank that works has no news."""
-    pairs = list(zip(counters, earlier, strict=True))
-    if any(0 < now.elapsed <= then.elapsed for now, then in pairs):
-        return list(counters)
-    # Or only a rank that was unheard then would count with its first step, and that step's set-up.
-    if any(now.elapsed and not then.elapsed for now, then in pairs):
-        return list(counters)
+def since(counters: Sequence[Counters], earlier: Sequence[Counters] = ()) -> list[Counters]:
+    """All ranks' work since earlier counters. Without those, or if a rank that works was unheard
+    then or has no news, it is the work since the first step."""
+    pairs = list(zip(counters, earlier, strict=False))
+    if not pairs or any(now.elapsed and not 0 < then.elapsed < now.elapsed for now, then in pairs):
+        pairs = [(now, now.first_step) for now in counters]
     return [
         Counters(
             samples=now.samples - then.samples,

@@ -226,6 +226,7 @@ class Progress:
         if self._first_step is None:
             self._first_step = step, own.elapsed
             own.first_samples, own.first_busy = own.samples, own.busy
+            own.first_elapsed, own.first_setup = own.elapsed, own.setup
         self._traffic[0].stepped(step)
         if own.elapsed >= self._send_at:
             self._send_at = own.elapsed + _SEND
@@ -267,8 +268,7 @@ class Progress:
         counters = self._aligned()
         # A first step mostly warms up, and a rank that hasn't been heard yet would count as idle.
         is_known = all(x.rate_alone for r, x in enumerate(counters) if r not in gone)
-        if len(self._earlier) > _RECENT // 2:
-            counters = since(counters, self._earlier[0])
+        counters = since(counters, self._earlier[0] if len(self._earlier) > _RECENT // 2 else ())
         hosts = self._by_host(counters) if is_known and self._training.timed else []
         own = next(index for index, ranks in enumerate(self._hosts) if self._comm.rank in ranks)
         left, is_scheduled = (length - step) * step_time, self._training.is_scheduled()
