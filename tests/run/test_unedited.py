@@ -288,6 +288,25 @@ def test_auto_lets_a_script_sum_its_gradients_by_itself(tmp_path, setup, exchang
     assert output.count("sums its gradients by itself") == 1
 
 
+IN_CLOSURE = """
+expected = nn.Linear(8, 8)
+expected.load_state_dict(net.state_dict())
+for x in rows[:24].split(8):
+    optimizer.step(lambda: loss_of(model, x[rank::2]).backward())
+    optimizer.zero_grad()
+    grads = torch.autograd.grad(loss_of(expected, x), list(expected.parameters()))
+    for param, grad in zip(expected.parameters(), grads):
+        param.data -= 0.1 * grad
+    torch.testing.assert_close(net.weight, expected.weight)
+"""
+
+
+def test_a_first_pass_inside_the_optimizers_closure_is_averaged_too(tmp_path):
+    codes, output = ranks(tmp_path, WRAP + IN_CLOSURE, "--method", "wfbp", "t.py")
+    assert codes == [0, 0], output
+    assert "t.py trains with wfbp" in output
+
+
 @pytest.mark.parametrize(("method", "exchange"), [("auto", ""), (LOCAL, EACH_GRADIENT)])
 def test_a_summed_loss_or_a_named_method_is_still_refused(tmp_path, method, exchange):
     script = OWN_EXCHANGE.format(setup=WRAP, exchange=exchange)

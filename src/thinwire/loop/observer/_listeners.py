@@ -86,7 +86,8 @@ GRADIENTS = (Listener.GRADIENTS,)  # clipping, unscaling, and a GradScaler's ste
 # `optimizer.step()` of a model that a method trains goes to `Loop.on_step`, which has the order of
 # what follows. These two come from torch's own step, of any optimizer.
 BEFORE_UPDATE = (Listener.LAUNCHER, Listener.HOOKING, Listener.SERVED)
-AFTER_UPDATE = (Listener.POSITION, Listener.UNEQUAL)
+# A method that begins after a step comes last, so that it doesn't count that step.
+AFTER_UPDATE = (Listener.POSITION, Listener.UNEQUAL, Listener.HOOKING)
 SCALER_UPDATED = (Listener.GRADIENTS, Listener.POSITION)  # the former completes a skipped step
 
 # The other events.

@@ -179,7 +179,10 @@ class _Hooking:
         # By hook: the loops of the stage that the loaders follow; None before the first.
         self._stages: MutableMapping[AbstractHook, object] = weakref.WeakKeyDictionary()
         self._loss: _StepLoss | None = None
-        self._is_watching_steps = False
+        # The wrappers that have had a pass inside torch's step; None outside of such a step.
+        self._in_step: list[DistributedDataParallel] | None = None
+        observer.before_update.listen(Listener.HOOKING, self._on_step)
+        observer.after_update.listen(Listener.HOOKING, self._after_step)
         observer.before_wrapper.listen(Listener.HOOKING, self._before_forward)
         observer.after_wrapper.listen(Listener.HOOKING, self._after_forward)
         if loaders is not None:
@@ -187,8 +190,19 @@ class _Hooking:
 
     def _before_forward(self, forward: Forward) -> None:
         ddp = forward.module
-        if forward.has_gradients and ddp not in self.hooked:
+        if not forward.has_gradients or ddp in self.hooked:
+            return
+        if self._in_step is None:
             self._hook(ddp)
+        else:
+            # A closure. No method can replace the step under way, so DDP must still average.
+            self._in_step.append(ddp)
+
+    def _after_step(self, _: torch.optim.Optimizer) -> None:
+        wrappers, self._in_step = self._in_step or [], None
+        for ddp in wrappers:
+            if ddp not in self.hooked:
+                self._hook(ddp)
 
     def _hook(self, ddp: DistributedDataParallel) -> None:
         if ddp in self._without_optimizer:
@@ -223,9 +237,6 @@ class _Hooking:
             self._frozen[ddp] = [param for param in ddp.parameters() if id(param) in held]
             return
         # A trial pass, or a teacher that is never trained.
-        if not self._is_watching_steps:
-            self._is_watching_steps = True
-            observer.before_update.listen(Listener.HOOKING, self._on_step)
         self._without_optimizer.add(ddp)
 
     def _leave_to_ddp(self, ddp: DistributedDataParallel, problem: Unsuited) -> None:
@@ -235,6 +246,7 @@ class _Hooking:
 
     def _on_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         """A model that has got its optimizer takes this step by DDP, and is hooked for the next."""
+        self._in_step = []
         if self._without_optimizer:
             held = {id(param) for group in optimizer.param_groups for param in group["params"]}
             for ddp in list(self._without_optimizer):
