@@ -34,20 +34,18 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from common._code import ROOT, measured_code
 from common._stored_rows import Row, StoredRows
-from public_ddp._cases import CASES
+from public_ddp._cases import CASES, UNSEEN
 from public_ddp._programs import EPOCHS
 from public_ddp._resumed_runs import DELAY, LINK, STOP_AFTER, Training, measure
 from public_ddp._runs import prepared
 from public_ddp._table import SIDES, filled
-from public_ddp._verdicts import SEEDS, Outcome, earlier_failures, table
+from public_ddp._verdicts import SEEDS, Outcome, earlier_failures, first_attempts, table
 
 PAGE = ROOT / "benchmarks/public_ddp/slow_link.md"
 STORED = ROOT / "benchmarks/results/slow_link.jsonl"
 EPOCH_STEPS = 50
 SLEEP = 0.08
 """The fast rank's seconds for an optimizer step with equal batches."""
-TABLES = {"programs": False, "mixed precision": True}
-"""The page's tables, and whether their runs are on the CUDA stand-in."""
 STAGES = ("whole", "stopped", "resumed")
 
 
@@ -121,17 +119,32 @@ def _outcomes(store: StoredRows, training: Training) -> Iterator[Outcome]:
             )
 
 
-def stored_table(store: StoredRows, is_mixed: bool) -> str:
+def _table_of(store: StoredRows, names: list[str], is_mixed: bool) -> tuple[str, list[Outcome]]:
+    """The table of these programs' latest runs, and their earlier runs."""
     latest = []
     earlier = []
     missing = []
-    for training in _trainings(list(CASES), ["thinwire"], is_mixed):
+    for training in _trainings(names, ["thinwire"], is_mixed):
         outcomes = list(_outcomes(store, training))
         if not outcomes:
             missing.append(training.case)
         latest += outcomes[-1:]
         earlier += outcomes[:-1]
-    return "\n\n".join(filter(None, [table(latest, missing), earlier_failures(earlier)]))
+    return table(latest, missing), earlier
+
+
+def stored_tables(store: StoredRows) -> dict[str, str]:
+    """The page's tables, by their titles."""
+    known = [name for name in CASES if name not in UNSEEN]
+    unseen = [name for name in UNSEEN if name in CASES]
+    tables = {}
+    for title, is_mixed in (("programs", False), ("mixed precision", True)):
+        text, earlier = _table_of(store, known, is_mixed)
+        tables[title] = "\n\n".join(filter(None, [text, earlier_failures(earlier)]))
+    attempts = [list(_outcomes(store, _training(name, "thinwire"))) for name in unseen]
+    tables["first attempts"] = first_attempts([outcomes for outcomes in attempts if outcomes])
+    tables["last attempts"] = _table_of(store, unseen, is_mixed=False)[0]
+    return tables
 
 
 def run(options: argparse.Namespace) -> int:
@@ -172,8 +185,7 @@ def review_lines(options: argparse.Namespace) -> int:
 
 
 def write_table(options: argparse.Namespace) -> int:
-    for title, is_mixed in TABLES.items():
-        text = stored_table(StoredRows(options.out), is_mixed)
+    for title, text in stored_tables(StoredRows(options.out)).items():
         if options.out == STORED:
             PAGE.write_text(filled(PAGE.read_text("utf-8"), title, text), "utf-8")
         print(text)

@@ -89,7 +89,7 @@ def test_a_later_run_does_not_hide_a_failed_one(tmp_path):
     settings = benchmark.settings_of(benchmark._training("timm", "thinwire"))
     store.add(settings, {"commit": "older", "failure": "exit codes [1, 1]"})
     store.add(settings, a_result(80))
-    text = benchmark.stored_table(store, is_mixed=False)
+    text = benchmark.stored_tables(store)["programs"]
     assert "| 80.0 |" in text
     assert "at commit older, and was wrong: exit codes [1, 1]" in text
 
@@ -132,5 +132,5 @@ def test_a_host_sees_only_its_own_disk(tmp_path):
 def test_the_page_has_the_stored_runs():
     page = benchmark.PAGE.read_text("utf-8")
     store = benchmark.StoredRows(benchmark.STORED)
-    for title, is_mixed in benchmark.TABLES.items():
-        assert f"{title} -->\n\n{benchmark.stored_table(store, is_mixed)}\n\n<!--" in page
+    for title, text in benchmark.stored_tables(store).items():
+        assert f"{title} -->\n\n{text}\n\n<!--" in page
