@@ -3,6 +3,7 @@
 import gc
 import time
 import warnings
+from unittest import mock
 
 import pytest
 import standin
@@ -14,6 +15,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 import thinwire as tw
 from thinwire.loop.core._running import running
+from thinwire.loop.shared import _sharing
+from thinwire.methods import _steering
 from thinwire.testing.processes import run_processes
 
 pytestmark = pytest.mark.device(gpus=2)
@@ -83,7 +86,8 @@ def with_habits():
     train(1)
     torch.cuda.reset_peak_memory_stats()
     allocated = torch.cuda.memory_allocated()
-    with hook.shared():
+    with mock.patch.object(_sharing.Sharing, "_report") as report, hook.shared():
+        outcome["sent for the mean"] = report.call_args.args[0].nbytes / NUM_PARAMS
         kept.append(net[1].weight.detach())
         outcome["shown"] = (torch.cuda.max_memory_allocated() - allocated) / NUM_PARAMS
     train(2)
@@ -111,6 +115,8 @@ def host(rank, size):
     outcomes["local"] = trained("localsgd", every=1000)
     outcomes["roomy"] = trained("continuous", pace="equal")
     outcomes["paused"] = trained("continuous", pause_at=4, pace="equal")
+    with mock.patch.multiple(_steering, SIGNS_BELOW=torch.inf, MOST_SIGN_BITS=0.16):
+        outcomes["thin"] = trained("continuous", pace="equal", max_steps=1000)
     outcomes["habits"] = with_habits()
     gc.collect()
     torch.cuda.empty_cache()
@@ -141,12 +147,19 @@ def test_with_room_only_the_codes_leave_the_gpu(ranks):
         assert 0 < rank["roomy"]["to host"] < 0.6
 
 
+def test_a_gpu_selects_the_signs_and_only_their_entries_leave_it(ranks):
+    first, second = (rank["thin"] for rank in ranks)
+    assert (first["state"], first["change"].equal(second["change"])) == ("cuda", True)
+    assert 0 < first["to host"] < 0.2
+    assert first["change"].mean() == pytest.approx(-0.02 * STEPS, rel=0.1)
+
+
 def test_what_fits_under_ddp_fits_with_the_state_in_main_memory(ranks):
     assert [rank["full"]["state"] for rank in ranks] == ["cuda", "cpu"]
     assert ranks[1]["full"]["peak"] < ranks[1]["ddp"]["peak"]
 
 
-@pytest.mark.parametrize("name", ["roomy", "full"])
+@pytest.mark.parametrize("name", ["roomy", "thin", "full"])
 def test_the_averaging_adds_no_wait_for_the_gpu(ranks, name):
     assert ranks[1][name]["waits"] <= ranks[1]["local"]["waits"]
 
@@ -159,6 +172,7 @@ def test_a_shown_mean_lies_in_the_parameters_and_needs_no_second_model(ranks):
     for rank in ranks:
         assert rank["habits"]["are kept"] == [True, True]
         assert rank["habits"]["shown"] < 2  # bytes for each weight, of which a model has 4
+        assert rank["habits"]["sent for the mean"] <= 0.5
 
 
 def test_loaded_weights_reach_a_common_model_on_the_gpu(ranks):

@@ -245,6 +245,39 @@ def test_the_survivors_agree_on_loaded_weights_although_their_sender_is_lost(pc)
     assert "All of them go on from those of rank 2" in first.output
 
 
+THIN = """
+import os, time, torch, torch.distributed as dist
+from thinwire.methods import _coded_sums, _steering
+
+_steering.SIGNS_BELOW, _steering.MOST_SIGN_BITS = torch.inf, 0.5
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+torch.manual_seed(0)
+net = torch.nn.Linear(64, 64, bias=False)
+model = torch.nn.parallel.DistributedDataParallel(net)
+optimizer = torch.optim.SGD(model.parameters(), 0.2)
+torch.manual_seed(rank)
+for step in range(150):
+    if step == 20 and rank == 1:  # the others then wait for the part that it owns
+        _coded_sums.SparseSigns.add_up = lambda *_: os._exit(9)
+    time.sleep(0.01)
+    optimizer.zero_grad()
+    x = torch.randn(64, 64)
+    (model(x) - x).square().sum(1).mean().backward()
+    optimizer.step()
+dist.destroy_process_group()
+print("has learnt", (net.weight - torch.eye(64)).abs().max().item() < 0.02)
+"""
+
+
+def test_rounds_of_signs_go_on_without_the_owner_of_a_part(pc):
+    options = "--method", "continuous:pace=equal", "--parts", "equal"
+    first, _, survivor = start(pc, THIN, *options, "train.py", hosts=3)
+    first.ends_with(0, "has learnt True")
+    assert "the run goes on without pc1" in first.output
+    survivor.ends_with(0, "has learnt True")
+
+
 FRAMEWORK = """
 import os, time, torch
 from torch.utils.data import DataLoader

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import time
+from unittest import mock
 
 import pytest
 import torch
@@ -14,7 +16,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 import thinwire as tw
 from thinwire.loop.core._running import running
-from thinwire.methods import _stream
+from thinwire.loop.shared import _sharing
+from thinwire.methods import _steering, _stream
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("on_hosts")]
 on_two_and_three = pytest.mark.parametrize("num_hosts", [2, 3])
@@ -51,7 +54,7 @@ class Script:
         self.scaler = torch.GradScaler("cpu", enabled=scaled)
         self.model = DistributedDataParallel(self.net) if hooked else self.net
         if hooked:
-            tw.ddp_hook(self.model, method="continuous", pace="equal", deadline=60)
+            self.hook = tw.ddp_hook(self.model, method="continuous", pace="equal", deadline=60)
         else:
             tw.distribute(self.net, self.optimizer, method="continuous", pace="equal", deadline=60)
 
@@ -82,6 +85,39 @@ def test_tied_frozen_and_half_weights_learn_from_all_ranks(hooked, dtype):
     assert loss_of(script.net.state_dict()) < 0.1
     assert script.net.out.weight is script.net.rows.weight
     assert script.net.frozen.weight.equal(Tied().to(dtype).frozen.weight)
+
+
+def thin_rounds():
+    """Within, rounds carry the signs of a twentieth of the weights, however fast the link is."""
+    return mock.patch.multiple(_steering, SIGNS_BELOW=torch.inf, MOST_SIGN_BITS=0.34)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@on_two_and_three
+def test_signs_carry_what_tied_frozen_and_half_weights_learn(dtype):
+    with thin_rounds():
+        script = Script(dtype=dtype).train(120, pause=0.01)
+        assert running[0].worker.under_way["stream"]._steering.form.density
+        tw.finish()
+    one_model(script.net)
+    assert loss_of(script.net.state_dict()) < 0.1
+    assert script.net.frozen.weight.equal(Tied().to(dtype).frozen.weight)
+
+
+@pytest.mark.parametrize("is_thin", [False, True])
+@on_two_and_three
+def test_a_mean_travels_in_4_bits_although_the_ranks_arrive_rounds_apart(is_thin):
+    with thin_rounds() if is_thin else contextlib.nullcontext():
+        script = Script().train(12, pause=0.03 if tw.rank() else 0.0)
+        weights = nn.utils.parameters_to_vector(script.net.parameters()).detach()
+        with mock.patch.object(_sharing.Sharing, "_report") as report, script.hook.shared():
+            shown = nn.utils.parameters_to_vector(script.net.parameters()).detach()
+        tw.finish()
+    assert report.call_args.args[0].nbytes < 0.51 * (2 * WIDTH + 1) * WIDTH
+    exact = torch.tensor(gathered(weights.tolist())).mean(0)
+    first = nn.utils.parameters_to_vector(Tied().parameters())
+    assert torch.dist(shown, exact) < 0.25 * torch.dist(first, exact)
+    assert gathered(shown.tolist()) == [shown.tolist()] * tw.size()
 
 
 def test_steps_that_overflow_on_one_rank_harm_no_other():

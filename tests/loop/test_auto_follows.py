@@ -71,6 +71,12 @@ CASES = {
     "steady": {"steps": 192, "shown": 31},
     "the link falls": FALLS,
     "the link falls far": {**FALLS, "step": 0.2, "at": PERIOD / 2 - 20, "steps": 400},
+    "too far for the rate": {
+        **FALLS,
+        "step": 0.2,
+        "at": PERIOD / 2 - 15,
+        "lr": 2.5e-3,
+    },
     "a host slows": {**IN_ROUNDS, "steps": 256, "slower_after": 33},
     "exact at first": {"step": 300.0, "steps": 96, "at": PERIOD / 2 - 3000},
     "alike": {**DRIFTS, "aims": [1, 1]},
@@ -113,12 +119,16 @@ def test_a_link_that_falls_to_a_quarter_costs_no_time(found):
     assert found["the link falls"]["time"] < 192 + 40
 
 
-def test_a_link_that_falls_far_makes_the_ranks_wait_and_is_warned_of_once(found):
-    chosen, warning = found["the link falls far"]["said"]
+def test_a_link_that_falls_far_gets_thinner_rounds(found):
+    assert len(found["the link falls far"]["said"]) == 1
+    # A dense round takes 10 s then, and 32 steps only 6.4 s. Only the last one is dense.
+    assert found["the link falls far"]["time"] < 1.1 * 400 * 0.2 + 10
+
+
+def test_a_link_that_falls_too_far_for_the_learning_rate_is_warned_of_once(found):
+    chosen, warning = found["too far for the rate"]["said"]
     assert "above DDP's" not in chosen
     assert "only one average in" in warning
-    # A round takes 10 s then, and 32 steps only 6.4 s.
-    assert found["the link falls far"]["time"] > 1.3 * 400 * 0.2
 
 
 def test_a_host_that_slows_gets_fewer_steps(found):

@@ -80,7 +80,8 @@ def assert_ends_at_the_mean(ranks, weights=None, first=0, last_round=4):
 
 @pytest.mark.parametrize("hosts", ["", "abcd", "aab", "abab", "abbc"])
 def test_all_updates_arrive_once_on_any_hosts(train, hosts):
-    ranks = train(Continuous(pace="equal"), steady(*[1.0] * (len(hosts) or 2)), hosts=hosts)
+    method = Continuous(pace="equal", signs=False)
+    ranks = train(method, steady(*[1.0] * (len(hosts) or 2)), hosts=hosts)
     assert_ends_at_the_mean(ranks)
     params, theta = ranks[0].history[-1]
     assert (params - theta).norm() < 0.15 * theta.norm()  # they have arrived on the way
@@ -111,11 +112,19 @@ def test_averages_go_on_while_a_rank_is_stuck_in_one_step(train):
 
 @pytest.mark.parametrize("max_steps", [4, 12])
 def test_a_very_slow_link_makes_the_ranks_wait_and_not_drift(train, max_steps):
-    method = Continuous(max_steps=max_steps, pace="equal")
+    method = Continuous(max_steps=max_steps, pace="equal", signs=False)
     ranks = train(method, steady(1.0, 1.0), round_seconds=100.0)
     for params, theta in ranks[0].history:
         assert (params - theta).mean().abs() < 0.5 * max_steps + 0.1
     assert_ends_at_the_mean(ranks, last_round=max_steps)
+
+
+@pytest.mark.parametrize("max_steps", [4, 12])
+def test_with_signs_the_ranks_wait_until_a_bit_for_each_weight_has_travelled(train, max_steps):
+    method = Continuous(max_steps=max_steps, pace="equal")
+    first, _ = train(method, steady(1.0, 1.0), round_seconds=100.0)
+    least = (STEPS - max_steps) / max_steps / 4.125 * 100.0
+    assert 0.9 * least < first.times[-1] < 3 * least
 
 
 def test_with_equal_steps_a_fast_rank_stays_near_a_slow_one(train):

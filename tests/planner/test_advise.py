@@ -137,9 +137,9 @@ def test_the_range_is_the_step_at_the_full_and_at_half_the_rate(switch, rate):
         assert row.step_range == pytest.approx([end[row.label].step_time for end in ends])
 
 
-@pytest.mark.parametrize("rate", [1e5, 4e5])  # the ranks wait; they do only at half the rate
+@pytest.mark.parametrize("rate", [1e5, 3e5])  # the ranks wait; they do only at half the rate
 def test_the_range_of_continuous_counts_that_its_rounds_grow_first(switch, rate):
-    job = replace(JOB, num_params=2_500_000)
+    job = replace(JOB, num_params=10_000_000)
     ends = [
         plan(job, replace(switch(1, 1, rate=r), measured_links=True))["continuous"].step_time
         for r in (rate, rate / 2)

@@ -8,6 +8,7 @@ import pytest
 import torch
 from torch import nn
 
+from thinwire._base.thin_rounds import AVERAGE_BITS, DENSE_BITS
 from thinwire.cluster import Cluster, Node, Site
 from thinwire.methods import Auto, Continuous
 from thinwire.methods._fitting import Facts, fitted
@@ -18,9 +19,7 @@ from thinwire.planner.kinds import mostly_embeddings, peak_rate, size_of_weights
 from thinwire.planner.rule import (
     AS_FAST,
     CODING_PASSES,
-    FEWEST_ROUNDS,
     FRAGMENTS,
-    LONGEST_ROUND,
     MAX_STEPS,
     MIN_STEPS,
     MOST_RANKS,
@@ -37,7 +36,7 @@ PAIR = Situation(step_times=(1.0, 1.0), num_params=10**6, exchange=20, steps=100
 
 
 def with_rounds_of(length, **fields):
-    """`PAIR` on a link on which a round takes as long as so many steps."""
+    """`PAIR` on a link on which a dense round takes as long as so many steps."""
     return replace(PAIR, exchange=length * 4 / VALUE_BYTES, **fields)
 
 
@@ -77,11 +76,11 @@ def test_one_machine_trains_alone():
     assert advice.announcement == 'auto chose method="alone": there is one machine.'
 
 
-def test_ranks_wait_only_where_a_round_and_a_fragment_take_longer_than_the_bound():
-    longest = MAX_STEPS * FRAGMENTS / (FRAGMENTS + 1)
-    assert advise(with_rounds_of(longest)).best.step_time == pytest.approx(1)
+def test_ranks_wait_only_where_the_link_carries_no_average_within_the_bound():
+    longest = MAX_STEPS * DENSE_BITS / AVERAGE_BITS
+    assert advise(with_rounds_of(0.8 * longest)).best.step_time == pytest.approx(1)
     best = advise(with_rounds_of(3 * longest)).best
-    assert (best.every, best.waiting, best.step_time) == pytest.approx((longest, 2, 3))
+    assert (best.average_steps, best.step_time) == pytest.approx((MAX_STEPS, 3))
 
 
 @pytest.mark.parametrize("steps", [None, 5, 100, 10**5])
@@ -97,11 +96,14 @@ def test_the_rule_counts_with_the_fragments_of_the_method(num_params):
     assert replace(PAIR, num_params=num_params).num_fragments == len(fragments)
 
 
-@pytest.mark.parametrize(("round_time", "every"), [(0.5, MIN_STEPS), (4 * MIN_STEPS,) * 2])
-def test_longer_rounds_code_and_send_less_in_a_step(round_time, every):
+@pytest.mark.parametrize("round_time", [0.5, 4.0, 40.0])
+def test_a_slower_link_gets_thinner_rounds_and_no_longer_ones(round_time):
     best = advise(with_rounds_of(round_time, pass_time=1e-3)).best
-    assert best.codec == pytest.approx(CODING_PASSES * 1e-3 / every)
-    assert best.sent == pytest.approx(VALUE_BYTES * PAIR.num_params / every)
+    assert best.every == MIN_STEPS
+    assert 0.15 < best.codec / (CODING_PASSES * 1e-3 / MIN_STEPS) <= 1
+    assert best.sent == pytest.approx(best.bits / 8 * PAIR.num_params / MIN_STEPS, rel=0.01)
+    assert best.communication < 1
+    assert (best.bits == DENSE_BITS) == (round_time < MIN_STEPS)
 
 
 @pytest.mark.parametrize(("machines", "latencies"), [(2, 1), (3, 2), (4, 2), (8, 2)])
@@ -117,7 +119,8 @@ def test_direct_sends_are_held_up_by_an_uplink_that_a_ring_passes_once():
     job = make_workload(params=10**7, step_time=0.01)
     best = advise(situation_of(job, replace(cluster, sites=sites))).best
     # Two machines send a quarter of the model to each of two others, twice, at 1 MB/s.
-    assert best.communication * best.every == pytest.approx(2 * 10 * VALUE_BYTES, rel=0.01)
+    dense_round = best.communication * best.every * DENSE_BITS / best.bits
+    assert dense_round == pytest.approx(2 * 10 * VALUE_BYTES, rel=0.01)
 
 
 @pytest.mark.parametrize(
@@ -128,15 +131,13 @@ def test_direct_sends_are_held_up_by_an_uplink_that_a_ring_passes_once():
             replace(PAIR, step_times=(1.0,) * (MOST_RANKS + 1)),
             f"more than {MOST_RANKS} ranks",
         ),
+        (with_rounds_of(38), with_rounds_of(40), "one average in 12 steps"),
+        (with_rounds_of(50, rate=1e-3), with_rounds_of(50), "one average in 15 steps"),
+        (with_rounds_of(21, rate=0.08), with_rounds_of(23, rate=0.08), "one average in 7 steps"),
         (
-            with_rounds_of(LONGEST_ROUND - 0.1),
-            with_rounds_of(LONGEST_ROUND + 0.9),
-            f"about {LONGEST_ROUND + 1} steps between two averages",
-        ),
-        (
-            with_rounds_of(9, rate=0.08),
-            with_rounds_of(11, rate=0.08),
-            "about 11 steps between two averages",
+            with_rounds_of(1, step_times=(1.0,) * 2, rate=0.07),
+            with_rounds_of(1, step_times=(1.0,) * 4, rate=0.07),
+            "so high a learning rate on 4 ranks",
         ),
         (
             replace(PAIR, step_times=(1.0,) * 4, exchange=5.0, rate=0.3, embeddings=True),
@@ -147,11 +148,6 @@ def test_direct_sends_are_held_up_by_an_uplink_that_a_ring_passes_once():
             with_rounds_of(2, rate=0.11),
             with_rounds_of(2, rate=0.13),
             "so high a learning rate on 2 ranks",
-        ),
-        (
-            with_rounds_of(3, steps=3 * FEWEST_ROUNDS + 1),
-            with_rounds_of(3, steps=3 * FEWEST_ROUNDS - 1),
-            f"fewer than {FEWEST_ROUNDS} averages",
         ),
     ],
 )
@@ -216,7 +212,7 @@ def test_an_exchange_costs_by_hosts_and_not_by_ranks():
     one, three = (plan(job, two_hosts(ranks)) for ranks in (1, 3))
     assert three["ddp"].communication == pytest.approx(one["ddp"].communication, rel=0.01)
     one, three = (advise(situation_of(job, two_hosts(ranks))).best for ranks in (1, 3))
-    assert three.every == pytest.approx(one.every, rel=0.01)
+    assert three.average_steps == pytest.approx(one.average_steps, rel=0.01)
 
 
 def test_the_kind_of_a_training_is_read_from_its_model_and_optimizer():

@@ -3,7 +3,8 @@
 A round begins when any worker asks for it. The tasks then tell each other their news, and sum each
 fragment with whatever their workers have offered. So a round needs no other rank's script, and a
 rank that waits for one can't deadlock with the script's collectives. Nothing is sent while no
-worker takes steps.
+worker takes steps. The news also tell how fast the link is, and so decide whether the round carries
+4 bits or signs (`_steering.py`).
 
 A script may load other weights, which the ranks then do at the same step but at different times. An
 average in between would pull the first rank back for good. So a rank that finds such a jump stays
@@ -14,10 +15,13 @@ the loaded weights in the place of the sums (`_jumps.py`).
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import math
 import threading
-from collections.abc import Iterator, Sequence
+import time
+import weakref
+from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, NamedTuple, cast
 
@@ -27,17 +31,21 @@ from thinwire import collectives
 from thinwire._base import clock
 from thinwire._base.flat import digest
 from thinwire._base.observing import tell
+from thinwire._base.thin_rounds import AVERAGE_BITS
+from thinwire.compress._native import kernels
 from thinwire.compress.few_bits import prepare_few_bits
 from thinwire.errors import DeadlineError, ThinwireError
+from thinwire.methods._coded_sums import WireTimer, time_wire
 from thinwire.methods._edits import Edit, EditWatch
-from thinwire.methods._fragments import Fragment, has_room, parts_of
+from thinwire.methods._fragments import Fragment, has_room, parts_of, sum_signs
 from thinwire.methods._jumps import Jump, agree_on_jump
+from thinwire.methods._steering import Reading, RoundForm, Steering
 from thinwire.methods.meetings import HasPlace
 from thinwire.methods.outer import outside
 from thinwire.wire._survivors import among_survivors, living_ranks, lost_ranks, post_to_all
 from thinwire.wire.base import ANY, Arrival, Comm, Task
 from thinwire.wire.packet import Packet
-from thinwire.wire.staging import HostCopy
+from thinwire.wire.staging import HostCopy, on_accelerator
 from thinwire.worker import Worker
 
 if TYPE_CHECKING:
@@ -72,9 +80,10 @@ class _News(NamedTuple):
         work: the worker's steps, each weighted by its share of a step's samples.
         step: the global step that a script's worker has completed.
         has_ended: whether the worker offers nothing any more.
+        is_ending: whether the worker has taken its last step.
         jumped_at: the global step of a jump on which the ranks have yet to agree, or 0.
-        is_ending: whether the worker has taken its last step since.
-        is_overdue: whether it can take no further one until they agree.
+        is_overdue: whether the worker can take no further step until they agree.
+        reading: see `Steering`.
     """
 
     round: float
@@ -82,14 +91,21 @@ class _News(NamedTuple):
     work: float = 0.0
     step: float = 0.0
     has_ended: float = False
-    jumped_at: float = 0.0
     is_ending: float = False
+    jumped_at: float = 0.0
     is_overdue: float = False
+    reading: Reading = Reading()
 
     @property
     def packet(self) -> Packet:
-        """Only the news of a jump have the last three numbers."""
-        return _packet(*(self if self.jumped_at else self[:-3]))
+        """A request has only two numbers, since a round of signs may have few bytes itself."""
+        return _packet(*(self[:2] if self.is_request else (*self[:-1], *self.reading)))
+
+    @staticmethod
+    def of(numbers: Sequence[float]) -> _News:
+        """The message that has this packet."""
+        own = len(_News._fields) - 1
+        return _News(*numbers[:own])._replace(reading=Reading(*numbers[own:]))
 
 
 class _Settled(NamedTuple):
@@ -129,6 +145,12 @@ def rounds_of(w: Worker) -> int:
     return stream._round if stream is not None and not stream._has_ended else 0
 
 
+def averages_of(w: Worker) -> float:
+    """The same in averages. A dense round is one, and a round of signs is a part of one."""
+    stream = w.under_way.get(_KEY)
+    return stream._num_averages if stream is not None and not stream._has_ended else 0.0
+
+
 def averaged_step(w: Worker, rank: int) -> float:
     """The global step up to which another rank's updates are in the common model, roughly."""
     stream = w.under_way.get(_KEY)
@@ -142,6 +164,22 @@ def last_jump(w: Worker) -> tuple[float, bool]:
     if not isinstance(stream, Stream):
         return 0.0, True
     return (stream._merged.step, True) if stream._jump is None else (stream._jump.step, False)
+
+
+def common_model_of(w: Worker) -> Callable[[Comm], torch.Tensor | None] | None:
+    """What gets a copy of the common model later; see `Stream.copy_common_model`."""
+    stream = w.under_way.get(_KEY)
+    if not isinstance(stream, Stream):
+        return None
+    return functools.partial(stream.copy_common_model, stream.theta_on_host(), stream._settled)
+
+
+def _until(comm: Comm, done: Callable[[], bool]) -> None:
+    """Wait for another program of this rank, which may need simulated time."""
+    began = comm.now()
+    while comm.simulated and not done():
+        comm.sleep(max((comm.now() - began) / 8, _SHORTEST_PAUSE))
+    comm.until(done)
 
 
 @contextlib.contextmanager
@@ -168,19 +206,29 @@ class Stream:
         w: the worker, which is one of several.
         num_fragments: the least number of fragments.
         min_steps: the least steps from the beginning of a round to the next.
+        max_steps: see `Continuous`.
+        may_thin: whether a slow link gets signs.
     """
 
-    def __init__(self, w: Worker, num_fragments: int, min_steps: int):
+    def __init__(
+        self, w: Worker, num_fragments: int, min_steps: int, max_steps: int, may_thin: bool
+    ):
         self._w = w
         self._num_fragments = num_fragments
         self._min_steps = min_steps
+        self._max_steps = max_steps
         self._theta = w.remember_model("theta", on_host=True)
         self._dtype = w.params.dtype
+        self._may_thin = may_thin
+        self._steering = Steering(len(self._theta), min_steps, max_steps, w.comm.simulated)
         self._others = [rank for rank in range(w.size) if rank != w.rank]
         self._fragments: list[Fragment] = []
         self._task: Task | None = None
         self._line: Comm | None = None
         self._name = ""
+        self._number = 0
+        self._mirror: Callable[[], torch.Tensor | None] = lambda: None
+        self._last_allowed = math.inf  # round
         # Only a script can edit the weights.
         is_script = isinstance(w.replica, HasPlace)
         self._edits = EditWatch(w.layers, w.params.device) if is_script else None
@@ -189,6 +237,7 @@ class Stream:
         self._first_step = w.steps
         # Written by the worker.
         self._steps = 0
+        self._step_began: float | None = None
         self._work = 0.0
         self._share = 1 / w.size
         self._asked = 0
@@ -205,11 +254,15 @@ class Stream:
         self._warnings: set[str] = set()
         # Written by the task.
         self._round = 0
+        self._rounds_done = 0
+        self._num_averages = 0.0
         self._heard = 0.0
         self._round_began = 0
+        self._round_time = 0.0
         self._settled = _Settled()
         self._is_idle = True
         self._taken = 0
+        self._have_all_flushed = False
         self._speed_of_all = float(w.size)
         self._lost: set[int] = set()
         self._averaged_steps: dict[int, float] = {}
@@ -236,15 +289,16 @@ class Stream:
         if self._edits is not None:
             self._edits.begin_step(self._w.params)
 
-    def end_step(self, share: float, max_steps: int) -> None:
+    def end_step(self, share: float) -> None:
         """Merge what has arrived, and offer the step's update. It blocks in the first step, and
         for as long as a fragment has had no average for `max_steps`.
 
         Args:
             share: this worker's part of a step's samples.
-            max_steps: see `Continuous`.
         """
-        w = self._w
+        w, max_steps = self._w, self._max_steps
+        if self._step_began is not None:
+            self._steering.note_step(w.comm.now() - self._step_began)
         if isinstance(w.replica, HasPlace):
             self._look_for_jump(w.replica.place.step, max_steps)
             self._global_step = w.replica.place.step  # after that, since news read it first
@@ -255,6 +309,7 @@ class Stream:
             self._wait_until_within(max_steps)
         if self._edits is not None:
             self._edits.end_step(w.params)
+        self._step_began = w.comm.now()
 
     def _look_for_jump(self, step: float, max_steps: int) -> None:
         w = self._w
@@ -285,7 +340,7 @@ class Stream:
         # Coding is wasted on a fragment that the next step will change before the task takes it.
         taken, self._taken_at_step = self._taken - self._taken_at_step, self._taken
         if taken or not self._is_idle:
-            self._ahead = max(taken + taken // 4 + 1, self._ahead - 1)
+            self._ahead = max(taken + taken // 4 + 1, self._ahead - 1, self._group_size)
         since_round = self._steps - self._round_began
         # Another worker may ask for the round up to a step sooner than this one.
         is_due = since_round + 1 >= self._min_steps or not self._is_idle
@@ -332,11 +387,64 @@ class Stream:
         self._has_ended = True
         self._ask()
         task.wait()
+        if self._steering.has_thinned and self._have_all_flushed:
+            self._send_the_rest()
         for fragment in self._fragments:
             fragment.absorb()
         self._w.params.copy_(self._theta)
 
-    def _oldest(self) -> int:
+    def _send_the_rest(self) -> None:
+        """Signs have left much of the workers' steps unsent. One dense round carries it. Blocks."""
+        self._merge()
+        self._steering.form = RoundForm()
+        for fragment in self._fragments:
+            fragment.offer_again()
+        self._offer(len(self._fragments))
+        self._w.comm.start(self._sum_densely, f"{self._name} ends").wait()
+
+    def theta_on_host(self) -> torch.Tensor:
+        """θ, or a copy that follows it. A task mustn't wait for the GPU, where a collective of the
+        script may be waiting for that task."""
+        if not on_accelerator(self._theta):
+            return self._theta
+        if (mirror_P := self._mirror()) is None:
+            with torch.inference_mode(False):
+                mirror_P = torch.empty_like(self._theta, device="cpu")
+                for fragment in self._fragments:
+                    fragment.mirror_in(mirror_P)
+            self._mirror = weakref.ref(mirror_P)
+        return mirror_P
+
+    def copy_common_model(
+        self, theta_P: torch.Tensor, since: _Settled, comm: Comm
+    ) -> torch.Tensor | None:
+        """A copy of `theta_on_host`, after a round on which the ranks agree. Copies that they
+        took by themselves would differ. All ranks call, from any of their programs. Blocks.
+
+        Returns:
+            None if the model has jumped `since`, or the ranks ask different streams.
+        """
+        task = self._task
+        assert task is not None
+        self._last_allowed = 0  # before the round is read, or the task could pass it meanwhile
+        try:
+            own = torch.tensor([self._number, self._round], device="cpu")
+            numbers, rounds = torch.stack(collectives.all_gather(comm, own, tag="round")).T.tolist()
+            if len(set(numbers)) > 1:
+                return None
+            self._last_allowed = last = max(rounds)
+            _until(comm, lambda: self._rounds_done >= last or task.done)
+            return theta_P.clone() if self._settled == since else None
+        finally:
+            self._last_allowed = math.inf
+
+    @property
+    def _group_size(self) -> int:
+        """The fragments that the task takes at once."""
+        form = self._steering.form
+        return -(-len(self._fragments) // form.num_groups) if form.density else 1
+
+    def _oldest(self) -> float:
         return self._steps - min(fragment.averaged for fragment in self._fragments)
 
     def _merge(self) -> None:
@@ -364,10 +472,11 @@ class Stream:
         if self._jump is not None:
             return
         w, first = self._w, self._taken
+        density = self._steering.form.density
         with w.phase("encode"):
             for number in range(first, first + min(count, len(self._fragments))):
                 fragment = self._fragments[number % len(self._fragments)]
-                fragment.offer(w.params, self._steps, self._share, w.plan.shares)
+                fragment.offer(w.params, self._steps, self._share, w.plan.shares, density)
 
     def _ask(self) -> None:
         """Wake the other ranks' tasks, whose news then wake this rank's."""
@@ -401,6 +510,7 @@ class Stream:
             w.state.theta = self._theta
         self._fragments = [Fragment(self._theta, part) for part in parts]
         self._ahead = len(parts)
+        self._number = number
         self._name = f"stream {number}"
         # The communicator of a program that has ended keeps the program's tags.
         self._line = w.comm.start(lambda comm: comm, self._name).wait()
@@ -425,23 +535,65 @@ class Stream:
     # The task.
 
     def _run(self, comm: Comm) -> None:
+        steering = self._steering
+        if self._may_thin:
+            timer = steering.timer_for(0)
+            among_survivors(comm, lambda living: time_wire(living, steering.probe_bytes, timer))
+            steering.note_wire(timer)
         while True:
             news = self._meet(comm)
             if all(each.has_ended for each in news.values()):
+                self._have_all_flushed = all(each.is_ending for each in news.values())
                 return
             if _is_jump_due(list(news.values())):
                 self._settle_jump(comm)
-                self._is_idle = True
-                continue
-            for fragment in self._fragments:
-                if self._held_until:
-                    comm.until(lambda: comm.now() >= self._held_until)
-                offer = fragment.take()
-                self._taken += 1
-                fragment.sum(comm, offer)
+            else:
+                self._average(comm, news)
+            self._rounds_done = self._round
             self._is_idle = True
-            lost = lost_ranks(comm)
-            self._averaged_steps |= {r: each.step for r, each in news.items() if r not in lost}
+
+    def _average(self, comm: Comm, news: dict[int, _News]) -> None:
+        began = time.thread_time()
+        form = self._steering.choose([each.reading for each in news.values()])
+        self._num_averages += min(form.bits / AVERAGE_BITS, 1.0)
+        if form.density:
+            self._sum_sparsely(comm)
+        else:
+            self._sum_densely(comm)
+        self._steering.note_round(comm.now() - self._round_time)
+        if not comm.simulated:
+            comm.meter.coded += time.thread_time() - began
+        lost = lost_ranks(comm)
+        self._averaged_steps |= {r: each.step for r, each in news.items() if r not in lost}
+
+    def _sum_densely(self, comm: Comm) -> None:
+        for (fragment,), timer in self._groups(comm, len(self._fragments)):
+            fragment.sum(comm, fragment.take(is_sparse=False), timer)
+
+    def _sum_sparsely(self, comm: Comm) -> None:
+        form = self._steering.form
+        kernels()
+        for group, timer in self._groups(comm, form.num_groups):
+            # After the last step, the last round is what bounds the drift.
+            worth = math.inf if self._is_ending else self._max_steps * form.bits / AVERAGE_BITS
+            sum_signs(comm, group, form.density, worth, timer)
+
+    def _groups(self, comm: Comm, count: int) -> Iterator[tuple[list[Fragment], WireTimer | None]]:
+        """The fragments in so many groups. One of them has a timer."""
+        total = len(self._fragments)
+        count = min(count, total)
+        for number in range(count):
+            if self._held_until:
+                comm.until(lambda: comm.now() >= self._held_until)
+            group = self._fragments[total * number // count : total * (number + 1) // count]
+            timer = None
+            # In turn, since some fragments may be frozen, or a rank's offers always be missing.
+            if self._may_thin and number == self._round % count:
+                timer = self._steering.timer_for(group[-1].part.stop - group[0].part.start)
+            self._taken += len(group)
+            yield group, timer
+            if timer is not None:
+                self._steering.note_wire(timer)
 
     @property
     def _unsettled_jump(self) -> Jump | None:
@@ -461,12 +613,11 @@ class Stream:
             self._settled = _Settled(agreement.step, number, agreement.warning)
 
     def _own_news(self, number: int) -> _News:
-        news = _News(number, False, self._work, self._global_step, self._has_ended)
+        news = _News(number, False, self._work, self._global_step, self._has_ended, self._is_ending)
+        news = news._replace(reading=self._steering.reading)
         if (jump := self._unsettled_jump) is None:
             return news
-        return news._replace(
-            jumped_at=jump.step, is_ending=self._is_ending, is_overdue=self._is_overdue
-        )
+        return news._replace(jumped_at=jump.step, is_overdue=self._is_overdue)
 
     def _meet(self, comm: Comm) -> dict[int, _News]:
         """Wait until a worker asks for the next round, and return all tasks' news. Blocks."""
@@ -476,9 +627,12 @@ class Stream:
             if comm.rank not in news and max(self._asked, self._heard) >= number:
                 # If another worker has asked, this one is inside a step, which doesn't count.
                 self._round_began = self._steps + (self._asked < number)
+                self._round_time = comm.now()
                 self._is_idle = False
                 # Before the news are read, so that a worker which ends later asks for a round.
                 self._round = number
+                if self._last_allowed < number:
+                    _until(comm, lambda: self._last_allowed >= number)
                 news[comm.rank] = self._own_news(number)
                 self._post(comm, news[comm.rank])
                 continue
@@ -487,7 +641,7 @@ class Stream:
             if arrival.departed:
                 self._lost.add(arrival.src)
                 continue
-            message = _News(*_numbers_in(arrival))
+            message = _News.of(_numbers_in(arrival))
             self._heard = max(self._heard, message.round)
             if not message.is_request:
                 news[arrival.src] = message

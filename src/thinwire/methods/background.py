@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import TypeAlias
 
 import torch
 
@@ -12,6 +11,7 @@ from thinwire._base.flat import pieces
 from thinwire.collectives import all_gather_buffers, all_reduce, reduce
 from thinwire.compress.cost import dequantise_work, quantise_work
 from thinwire.compress.few_bits import BLOCK, from_e3m0, to_e3m0
+from thinwire.methods._coded_sums import Codes, FourBits, coded_sum
 from thinwire.wire.base import Comm
 from thinwire.wire.hosts import levels_of, ranks_by_host
 from thinwire.wire.packet import Packet
@@ -20,13 +20,6 @@ from thinwire.worker import Worker
 
 Reader: TypeAlias = Callable[[slice], torch.Tensor]
 """Returns a piece of a vector."""
-
-
-class Codes(NamedTuple):
-    """A vector in 4 bits, as `to_e3m0` gives it."""
-
-    codes: torch.Tensor
-    scales: torch.Tensor
 
 
 def start_sum_in_pieces(w: Worker, x: torch.Tensor, bits: int, key: str) -> Callable[[], Reader]:
@@ -111,77 +104,7 @@ def sum_of_codes(
     Returns:
         The terms of the sum, equal on all workers.
     """
-    if comm.size == 1:  # the others are lost
-        return [own]
-    levels = levels_of(comm)
-    if levels is None:
-        return _sum_of_codes(comm, own, count, errors)
-    inside, between = levels
-    if between is None:
-        inside.post(0, Packet(tuple(own), "gradient"), "codes")
-        buffers = _buffers_from(inside, 0, "terms")
-        return [Codes(*buffers[index : index + 2]) for index in range(0, len(buffers), 2)]
-    if inside.size > 1:
-        came = [_buffers_from(inside, rank, "codes") for rank in range(1, inside.size)]
-        own = _rounded_sum(comm, [own, *came], count, errors, "host")
-    terms = _sum_of_codes(between, own, count, errors)
-    packet = Packet(tuple(buffer for term in terms for buffer in term), "gradient")
-    for rank in range(1, inside.size):
-        inside.post(rank, packet, "terms")
-    return terms
-
-
-def _sum_of_codes(
-    comm: Comm, own: Codes, count: int, errors: dict[str, torch.Tensor]
-) -> list[Codes]:
-    if comm.size == 2:
-        return _all_to_all(comm, [own, own], "swap")
-    # Parts of whole blocks are cut from the codes, and joined again, without decoding them.
-    blocks = [len(own.scales) * rank // comm.size for rank in range(comm.size + 1)]
-    parts = [
-        Codes(own.codes[start * BLOCK // 2 : stop * BLOCK // 2], own.scales[start:stop])
-        for start, stop in itertools.pairwise(blocks)
-    ]
-    length = min(blocks[comm.rank + 1] * BLOCK, count) - blocks[comm.rank] * BLOCK
-    mine = _rounded_sum(comm, _all_to_all(comm, parts, "part"), length, errors, "part")
-    sums = _all_to_all(comm, [mine] * comm.size, "sums")
-    return [Codes(*map(torch.cat, zip(*sums, strict=True)))]
-
-
-def _all_to_all(comm: Comm, parts: Sequence[Codes], tag: str) -> list[Codes]:
-    """Each worker's part for this one. An all-gather would forward parts over slow pairs."""
-    for distance in range(1, comm.size):
-        rank = (comm.rank + distance) % comm.size
-        comm.post(rank, Packet(tuple(parts[rank]), "gradient"), tag)
-    return [
-        parts[rank] if rank == comm.rank else Codes(*_buffers_from(comm, rank, tag))
-        for rank in range(comm.size)
-    ]
-
-
-def _buffers_from(comm: Comm, rank: int, tag: str) -> tuple[torch.Tensor, ...]:
-    packet = comm.wait(rank, tag).packet
-    assert packet is not None
-    return packet.buffers
-
-
-def _rounded_sum(
-    comm: Comm,
-    terms: Sequence[Sequence[torch.Tensor]],
-    count: int,
-    errors: dict[str, torch.Tensor],
-    name: str,
-) -> Codes:
-    if name not in errors:
-        errors[name] = terms[0][1].new_zeros(count)
-    total = errors[name]
-    for codes, scales in terms:
-        total.add_(from_e3m0(codes, scales, count))
-    rounded = Codes(*to_e3m0(total))
-    total.sub_(from_e3m0(*rounded, count))
-    comm.spend(dequantise_work(count * (len(terms) + 1)))
-    comm.spend(quantise_work(count))
-    return rounded
+    return coded_sum(comm, FourBits(count, errors), own)
 
 
 def _start_sum(

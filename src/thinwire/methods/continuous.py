@@ -17,7 +17,7 @@ from typing import ClassVar, Literal
 from thinwire.compress.rounding import MeanForm
 from thinwire.errors import InputError, check_choices
 from thinwire.methods._stream import Stream
-from thinwire.methods.base import Method, Paper, Traits
+from thinwire.methods.base import Method, Paper, Traits, repr_without_defaults
 from thinwire.methods.rounds import check_lr_scale
 from thinwire.methods.streaming import StreamingDiLoCo
 from thinwire.worker import Batch, Worker
@@ -27,29 +27,34 @@ from thinwire.worker import Batch, Worker
 class Continuous(Method):
     """Every worker takes local steps, while their updates are averaged in the background.
 
-    The model travels in 4 bits, one fragment after the other, as fast as the links allow. A *round*
-    is one pass over all fragments, and sends an eighth of the bytes of one of DDP's steps. The
-    method keeps one float32 copy of the weights, on the GPU if there is room. Its messages depend
-    on timing, so real runs don't repeat bit for bit.
+    The model travels in 4 bits, one fragment after the other. A *round* is one pass over all
+    fragments, and sends an eighth of the bytes of one of DDP's steps. Where that would take longer
+    than about `min_steps`, a round carries only the signs of the largest entries, as many as the
+    link allows. The method keeps one float32 copy of the weights, on the GPU if there is room. Its
+    messages depend on timing, so real runs don't repeat bit for bit.
 
     Update rule, for each fragment in turn: worker r sends `c_r = round(x_r − θ)`. When the sum
     `Δ = Σ_r s_r · c_r` has arrived, `θ ← θ + Δ` and `x_r ← x_r + Δ − c_r`. Here s_r is the worker's
     share of a step's samples. So x_r is always the common model θ plus what it has yet to send. A
-    worker that has no new step sends zero.
+    worker that has no new step sends zero. With signs, `round` gives the largest entries 1.5 times
+    their mean size, and all others zero. One dense round then ends the training.
 
-    It is no paper's method, but draws on four. The fragments and their 4 bits are from Streaming
+    It is no paper's method, but draws on six. The fragments and their 4 bits are from Streaming
     DiLoCo. The merge that keeps the local progress is from LOSCAR-SGD. Taking whatever work is
-    ready is from Anytime Minibatch and Decoupled DiLoCo.
+    ready is from Anytime Minibatch and Decoupled DiLoCo. The signs take a density that follows the
+    link from LAGS, and a second selection from the sum from gTop-k.
 
     Args:
-        max_steps: a worker waits when it has taken so many steps since an average. With equal
-            steps it also waits when it is so many steps ahead of another worker.
+        max_steps: a worker waits when it has taken so many steps since an average. Signs count
+            as one when they have carried a bit for each weight. With equal steps it also
+            waits when it is so many steps ahead of another worker.
         min_steps: a round begins at most once in so many steps, which bounds the time for coding.
         fragments: the least number of fragments. A large model gets more.
         lr_scale: multiplies the learning rate of the local steps, as in `localsgd`.
         pace: with "speed", faster workers take more steps. With "equal" they never get more work.
             With "auto", a script's faster ranks get larger batches, or more steps where the batches
             must stay equal. In a task both mean more steps, unless it keeps checkpoints.
+        signs: whether a slow link gets signs. Without them, its rounds get longer.
 
     Example:
         >>> Continuous(pace="speed").follows_speed, Continuous().follows_speed
@@ -61,10 +66,11 @@ class Continuous(Method):
     fragments: int = 4
     lr_scale: float = 1.0
     pace: Literal["auto", "equal", "speed"] = "auto"
+    signs: bool = True
 
     paper: ClassVar[Paper | None] = StreamingDiLoCo.paper
     traits: ClassVar[Traits] = Traits(
-        traffic="m·(P−1)/P a round, as often as the links allow",
+        traffic="at most m·(P−1)/P a round, as often as the links allow",
         staleness="a round, and at most `max_steps` local steps",
         agree=True,
         evaluate_at="call",
@@ -83,6 +89,9 @@ class Continuous(Method):
             raise InputError(f"fragments = {self.fragments}: at least 1 is needed")
         check_lr_scale(self.lr_scale)
         check_choices(self)
+
+    def __repr__(self) -> str:
+        return repr_without_defaults(self, "signs")
 
     @property
     def period(self) -> int:
@@ -119,11 +128,11 @@ class Continuous(Method):
         w.evaluate(w.plan.steps)
 
     def _train_beside_stream(self, w: Worker) -> None:
-        with Stream(w, self.fragments, self.min_steps) as stream:
+        with Stream(w, self.fragments, self.min_steps, self.max_steps, self.signs) as stream:
             for batch in self._batches(w, stream):
                 stream.begin_step()
                 w.apply(w.gradient(batch), self.lr_scale)
-                stream.end_step(batch.weight, self.max_steps)
+                stream.end_step(batch.weight)
             stream.flush()
 
     def _batches(self, w: Worker, stream: Stream) -> Iterator[Batch]:

@@ -11,6 +11,7 @@ from dataclasses import replace
 from itertools import permutations
 from typing import Any, TypeAlias
 
+from thinwire._base.thin_rounds import DENSE_BITS
 from thinwire.cluster import Cluster
 from thinwire.planner.explain import explained
 from thinwire.planner.machines import WORTH, delivered, left_out, links_measured, subsets
@@ -195,7 +196,9 @@ def _option_row(advice: Advice, job: Workload, ddp: Prediction) -> Prediction:
     if option.method == "continuous":
         if not advice.situation.by_speed:
             settings["pace"] = "equal"
-        cover = option.compute * advice.situation.max_round_steps / option.every
+        situation = advice.situation
+        most_steps = situation.max_round_steps if option.bits == DENSE_BITS else situation.max_steps
+        cover = option.compute * most_steps / option.average_steps
         loss_increase = None if advice.warning else TOLERANCE
     transfer = option.communication - option.latency
     update = option.compute * ddp.update / (ddp.compute + ddp.update)

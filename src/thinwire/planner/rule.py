@@ -17,6 +17,15 @@ from statistics import harmonic_mean
 from typing import Any
 
 from thinwire._base.advice import method_words
+from thinwire._base.thin_rounds import (
+    AVERAGE_BITS,
+    DENSE_BITS,
+    LEAST_GROUPS,
+    MOST_SIGN_BITS,
+    SIGNS_BELOW,
+    least_bits,
+    wire_seconds,
+)
 from thinwire.units import format_rate, format_time
 
 AS_FAST = 1.1
@@ -32,6 +41,9 @@ MIN_STEPS = 2
 MAX_STEPS = 32
 """A rank waits when it has taken so many steps without an average. See `Situation.max_steps`."""
 
+FEWEST_ROUNDS = 10
+"""A short training gets so low a `max_steps` that it has this many averages."""
+
 FRAGMENTS = 4
 """A round averages the model in at least so many fragments, one after the other."""
 
@@ -39,11 +51,14 @@ LARGEST_FRAGMENT = 1 << 23
 """The most values in a fragment. A large model has more fragments."""
 
 # What a round of `continuous` costs.
-VALUE_BYTES = 0.516
+VALUE_BYTES = round(DENSE_BITS / 8, 3)
 """Four bits, and a value's share of its block's scale."""
 
 CODING_PASSES = 100
 """Encoding, decoding and merging take as long as so many passes over the parameters."""
+
+_SIGN_PASSES, _PASSES_OF_A_BIT = 15, 60
+"""The same for signs: finding and merging them, and coding a bit of them for each parameter."""
 
 STATE_BYTES = 12
 """In main memory, for each parameter: the common model in float32, and the fragments on their way.
@@ -51,18 +66,20 @@ See benchmarks/overheads/continuous.py."""
 
 # Beyond any of these limits, `continuous` may end more than `TOLERANCE` above DDP's loss.
 MOST_RANKS = 4
-LONGEST_ROUND = 16
-FEWEST_ROUNDS = 10
-MOST_DRIFT = 0.8
-"""For the other ranks' steps in a round, times `Situation.rate`. In benchmarks/choosing/advice.py,
-small transformers end about 2.5 % above DDP's loss for each unit of that product."""
+MOST_DRIFT = 0.5
+"""For the other ranks' steps in an average, times `Situation.rate`. In the trainings of
+benchmarks/choosing/advice.py, small transformers pass the tolerance at about 0.55."""
 
 HIGHEST_RATE = 0.12
 """Of `Situation.rate`. Above a tenth, the bare name no longer dares to lengthen Adam's local steps
 as much as they need, and a short training then falls behind DDP's."""
 
+MOST_RATES = 0.16
+"""For the sum of the other ranks' `Situation.rate`. Even the shortest rounds come a step late, and
+a transformer that trains from scratch feels that."""
+
 _USUAL_RATE = 0.045
-"""Stands for a rate that says little. Four ranks may then take six steps in a round."""
+"""Stands for a rate that says little. Four ranks may then take nearly four steps for an average."""
 
 _LITTLE = 1.2
 """A speed-up over one machine that is within the error of its estimate."""
@@ -119,9 +136,8 @@ class Situation:
 
     @property
     def longest_round(self) -> float:
-        """The most steps between two averages with which the loss should end near DDP's."""
-        drift = (len(self.step_times) - 1) * (self.telling_rate or _USUAL_RATE)
-        return min(MOST_DRIFT / drift, LONGEST_ROUND)
+        """The most `Option.average_steps` with which the loss should end near DDP's."""
+        return MOST_DRIFT / (max(len(self.step_times) - 1, 1) * (self.telling_rate or _USUAL_RATE))
 
     @property
     def num_hosts(self) -> int:
@@ -169,6 +185,7 @@ class Option:
         waiting: the part of `communication` that no computation hides.
         sent: bytes.
         every: the steps of a round.
+        bits: that a round of `continuous` carries for each weight.
     """
 
     method: str
@@ -181,11 +198,17 @@ class Option:
     waiting: float = 0.0
     sent: float = 0.0
     every: float = 1.0
+    bits: float = DENSE_BITS
 
     @property
     def step_time(self) -> float:
         """Seconds."""
         return self.compute + self.codec + self.waiting
+
+    @property
+    def average_steps(self) -> float:
+        """The steps in which `continuous` sends one average. Signs need several rounds for it."""
+        return self.every * max(AVERAGE_BITS / self.bits, 1.0)
 
     @property
     def batch_time(self) -> float:
@@ -242,27 +265,42 @@ def _exact(situation: Situation) -> Option:
 
 
 def _continuous(situation: Situation) -> Option:
-    """Rounds run beside the steps. On a slower link they get longer, until the ranks must wait."""
+    """Rounds run beside the steps. On a slower link they get thinner, until the ranks must wait."""
     times = situation.step_times
     compute = harmonic_mean(times) if situation.by_speed else max(times)
 
-    # A small all-reduce goes up and down a tree. A fragment is scattered and gathered by direct
+    # A small all-reduce goes up and down a tree. A message is scattered and gathered by direct
     # sends, and two hosts simply swap it.
     one_way = situation.latency / (2 * math.floor(math.log2(situation.num_hosts)))
-    latency = situation.num_fragments * one_way * (1 if situation.num_hosts == 2 else 2)
-    round_time = latency + situation.transfer_time + situation.inside
+    message_latency = one_way * (1 if situation.num_hosts == 2 else 2)
+    bit_time = situation.transfer_time / DENSE_BITS
 
-    every = min(max(round_time / compute, MIN_STEPS), situation.max_round_steps)
+    latency = LEAST_GROUPS * message_latency
+    seconds = wire_seconds(MIN_STEPS * min(times), latency)
+    most_steps = situation.max_round_steps
+    if seconds < SIGNS_BELOW * bit_time:
+        least = least_bits(MIN_STEPS, situation.max_steps)
+        bits = min(max(seconds / bit_time, least), MOST_SIGN_BITS)
+        most_steps = min(most_steps, situation.max_steps * bits / AVERAGE_BITS)
+        passes = _SIGN_PASSES + _PASSES_OF_A_BIT * bits
+    else:
+        bits, passes = DENSE_BITS, CODING_PASSES
+        latency = situation.num_fragments * message_latency
+    thinness = bits / DENSE_BITS
+    round_time = latency + thinness * (situation.transfer_time + situation.inside)
+
+    every = min(max(round_time / compute, MIN_STEPS), most_steps)
     return Option(
         method="continuous",
         machines=len(times),
         compute=compute,
-        codec=CODING_PASSES * situation.pass_time / every,
+        codec=passes * situation.pass_time / every,
         communication=round_time / every,
         latency=latency / every,
-        waiting=max(round_time / situation.max_round_steps - compute, 0.0),
-        sent=_sent(situation, VALUE_BYTES) / every,
+        waiting=max(round_time / most_steps - compute, 0.0),
+        sent=thinness * _sent(situation, VALUE_BYTES) / every,
         every=every,
+        bits=bits,
     )
 
 
@@ -294,25 +332,29 @@ class Advice:
         return min(self.situation.equal_batch_times) <= self.best.batch_time
 
     @property
-    def warning(self) -> str:
-        """A sentence if the loss may end more than `TOLERANCE` above DDP's; otherwise ""."""
+    def risk(self) -> str:
+        """A clause with its cause if the loss may end more than `TOLERANCE` above DDP's, or ""."""
         best = self.best
-        steps = self.situation.steps
         if best.method != "continuous":
             return ""
         if best.machines > MOST_RANKS:
-            cause = f"With more than {MOST_RANKS} ranks"
-        elif self.situation.telling_rate > HIGHEST_RATE:
-            cause = f"With so high a learning rate on {best.machines} ranks"
-        elif best.every > self.situation.longest_round:
-            cause = f"With about {math.ceil(best.every)} steps between two averages"
-        elif steps and steps < FEWEST_ROUNDS * best.every:
-            cause = f"With fewer than {FEWEST_ROUNDS} averages in the whole training"
+            cause = f"more than {MOST_RANKS} ranks"
+        elif self.situation.telling_rate > min(HIGHEST_RATE, MOST_RATES / (best.machines - 1)):
+            cause = f"so high a learning rate on {best.machines} ranks"
+        elif best.average_steps > self.situation.longest_round:
+            cause = f"a link that carries one average in {math.ceil(best.average_steps)} steps"
         else:
             return ""
+        return f"with {cause}, the loss may end more than {TOLERANCE:g} % above DDP's"
+
+    @property
+    def warning(self) -> str:
+        """The `risk` and what to do about it, as sentences; otherwise ""."""
+        if not (risk := self.risk):
+            return ""
         return (
-            f"{cause}, the loss may end more than {TOLERANCE:g} % above DDP's. If the loss "
-            f"matters more than time, take exact gradients with {method_words('ssgd')}."
+            f"{risk[0].upper()}{risk[1:]}. If the loss matters more than time, take exact "
+            f"gradients with {method_words('ssgd')}."
         )
 
     @property

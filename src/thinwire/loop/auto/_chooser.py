@@ -18,6 +18,7 @@ from dataclasses import replace
 from functools import partial
 
 from thinwire._base.advice import method_words
+from thinwire._base.thin_rounds import num_messages
 from thinwire.loop.auto._drift import GradientSigns
 from thinwire.loop.auto._merges import MergeCheck
 from thinwire.loop.auto._reviews import Reviews, TimesReport
@@ -32,13 +33,12 @@ from thinwire.loop.hooks._base import open_hooks
 from thinwire.loop.record._journal import say
 from thinwire.methods import SSGD, Auto, Continuous, Method, load_method
 from thinwire.methods._fitting import Facts, fitted
-from thinwire.methods._stream import rounds_of
+from thinwire.methods._stream import averages_of
 from thinwire.methods.auto import chooses_pace
 from thinwire.methods.table import method_from_repr, settings_of
 from thinwire.planner.kinds import Kind, kind_of
 from thinwire.planner.rule import (
     AS_FAST,
-    LONGEST_ROUND,
     MIN_STEPS,
     TOLERANCE,
     Advice,
@@ -63,13 +63,10 @@ _SLOW_WAITS = 0.2
 """The part of an exact step in which even the slowest rank waits, if the link is timed again."""
 
 _WATCHED_STEPS = 64
-"""Steps over which the rounds of `continuous` are counted."""
+"""Steps over which the averages of `continuous` are counted."""
 
 _SLOWER = 2
-"""Rounds must be so many times as long as the last that were announced, for a further line."""
-
-_FRAGMENT_SECONDS = 0.02
-"""The time on the wire at which a fragment aims. A script's collective may wait for a whole one."""
+"""An average must take so many times as long as was last announced, for a further line."""
 
 _MOST_FRAGMENTS = 256
 """Each step looks at all of them."""
@@ -127,9 +124,10 @@ class Chooser:
         self._signs = GradientSigns()
         self._usual_wait = 0.0
         self._had_doubts = False
+        self._has_warned = False
         self._cause = ""
-        self._longest_round: float = LONGEST_ROUND
-        self._counted = 0, 0  # a step, and the rounds up to it
+        self._longest_round = 0.0  # unknown
+        self._counted = 0, 0.0  # a step, and the averages up to it
 
     def adopt(self, saved: str, size: int, steps: int) -> None:
         """See `Choosing`. The rounds that an earlier release has chosen stay to the end."""
@@ -248,6 +246,7 @@ class Chooser:
             opening = "for a further model, auto chose" if is_further else "auto chose"
             text = self._with_settings(advice).announce(opening)
             brief = self._briefly(advice, opening, is_link_new=False)
+            self._repeat_at_the_end(advice.risk)
         elif situation.by_speed:
             text = f"faster ranks take more steps, which is up to {gain:.1f} times as fast."
         obstacle = self._division.step_obstacle
@@ -323,12 +322,10 @@ class Chooser:
         is_hindered = self._division.step_obstacle is not None
         factor = self._division.batch_factor
         own = [seconds, spare_host_memory(), self._length(), is_hindered, factor]
-        optimizers = [loop.optimizer for loop in self._loops]
-        kind = kind_of(self._first.model, optimizers, numel, peak_of(optimizers))
         checks, beside = self._merge_checks, self._beside()
         reports = self._gather.share([
             *own,
-            list(kind),
+            list(self._kind()),
             self._timer.loading.workers,
             any(check.is_open for check in checks),
             next((check.cause for check in checks if check.undoes_merges), ""),
@@ -389,6 +386,11 @@ class Chooser:
             check.start()
         return advise(situation, lambda option: option.method == "ssgd")
 
+    def _kind(self) -> Kind:
+        optimizers = [loop.optimizer for loop in self._loops]
+        numel = sum(len(loop.flat.params_P) for loop in self._loops)
+        return kind_of(self._first.model, optimizers, numel, peak_of(optimizers))
+
     def _follow(self, advice: Advice) -> None:
         """Train by the advised method from now on. All ranks call. Blocks."""
         situation = advice.situation
@@ -406,9 +408,9 @@ class Chooser:
             assert isinstance(method, Continuous)
             method = replace(method, pace="speed" if situation.by_speed else self._asked.pace)
             self._are_apart = True
-            self._longest_round = max(situation.longest_round, _SLOWER * MIN_STEPS)
+            self._longest_round = situation.longest_round
             if advice.warning and isinstance(self._asked, Auto):  # which the choice tells
-                self._longest_round = _SLOWER * advice.best.every
+                self._longest_round = _SLOWER * advice.best.average_steps
         self._division.speeds = [1 / seconds for seconds in situation.step_times]
         if method != self._first.method:
             self._switch(method)
@@ -420,7 +422,7 @@ class Chooser:
             loop.switch(method, rules_for(method, *self._rules))
             for name in set(vars(loop.worker.state)) - set(loop.worker.over_ranks):
                 delattr(loop.worker.state, name)  # of the method before
-        self._counted = self._first.steps, 0
+        self._counted = self._first.steps, 0.0
 
     def _length(self) -> int:
         """Steps of the whole training; 0 if unknown."""
@@ -434,7 +436,7 @@ class Chooser:
         self._is_reviewing = isinstance(self._first.method, SSGD | Continuous)
         self._reviews.restart(steps)
         self._timer.clear()
-        self._counted = steps, rounds_of(self._first.worker)
+        self._counted = steps, averages_of(self._first.worker)
 
     def after_round(self) -> None:
         """See `Choosing`. Holds a review if one is due."""
@@ -462,6 +464,7 @@ class Chooser:
                 "differ. Local steps may then end 10 % and more above DDP's loss. Mix the data "
                 f"among the ranks, or take exact gradients with {method_words('ssgd')}"
             )
+            self._repeat_at_the_end("the ranks' data seem to differ, so the loss may end higher")
         method = self._first.method
         times = [report.step_time for report in reports]
         if method.follows_speed or self._merge_obstacle or not all(times):
@@ -490,24 +493,42 @@ class Chooser:
                 opening += " auto changes to"
                 brief = self._briefly(advice, opening, is_link_new=True)
                 self._say(self._with_settings(advice).announce(opening), brief)
+                self._repeat_at_the_end(advice.risk)
             else:
                 self._say(f"{opening} faster ranks take more steps", [])
 
     def _watch_rounds(self) -> None:
-        """Say when the rounds of `continuous` have grown long. Each rank counts them by itself."""
-        steps, rounds = self._first.steps, rounds_of(self._first.worker)
+        """Say when an average of `continuous` has grown long. Rank 0 counts them by itself."""
+        steps, averages = self._first.steps, averages_of(self._first.worker)
         began, before = self._counted
-        if steps - began < _WATCHED_STEPS and rounds >= before:
+        if steps - began < _WATCHED_STEPS and averages >= before:
             return
-        self._counted = steps, rounds
-        length = (steps - began) / (rounds - before + 1) if rounds >= before else 0
-        if length > self._longest_round and not self._comm.rank:
+        self._counted = steps, averages
+        if averages < before or self._comm.rank:
+            return
+        if not self._longest_round:  # a resumed run hasn't asked the rule
+            ranks = (1.0,) * self._comm.size
+            known = self._kind().fields(None)
+            situation = Situation(step_times=ranks, num_params=1, exchange=0.0, **known)
+            self._longest_round = situation.longest_round
+        length = (steps - began) / (averages - before + 1)
+        if length > max(self._longest_round, _SLOWER * MIN_STEPS):
             self._longest_round = _SLOWER * length
-            self._say(
+            risk = (
                 f"by step {steps} the link allows only one average in {length:.0f} steps, so the "
-                f"loss may end more than {TOLERANCE:g} % above DDP's. Use a faster link, or "
-                f"exact gradients with {method_words('ssgd')} if the loss matters more than time"
+                f"loss may end more than {TOLERANCE:g} % above DDP's"
             )
+            self._say(
+                f"{risk}. Use a faster link, or exact gradients with {method_words('ssgd')} if "
+                "the loss matters more than time"
+            )
+            self._repeat_at_the_end(risk)
+
+    def _repeat_at_the_end(self, risk: str) -> None:
+        """The summary's times are for equal samples, and would otherwise pass for a pure gain."""
+        if risk and not self._has_warned:
+            self._has_warned = True
+            self._first.cautions.given.append(f"{risk}. At equal loss, the gain would be smaller")
 
     def _say(self, text: str, brief: Sequence[str] | None = None) -> None:
         say(text, self._comm, self._first.journal, brief)
@@ -528,9 +549,9 @@ def _fitted(situation: Situation) -> Method:
         embeddings=situation.embeddings,
     )
     method = fitted(Continuous, facts)
-    # Each fragment also costs the link's latency, which should stay an eighth of its time.
-    seconds = max(_FRAGMENT_SECONDS, 8 * situation.latency)
-    fragments = min(int(situation.transfer_time / seconds), _MOST_FRAGMENTS)
+    # A slower link gets signs, whose rounds take no longer than that.
+    seconds = min(situation.transfer_time, MIN_STEPS * min(situation.step_times))
+    fragments = min(num_messages(seconds, situation.latency), _MOST_FRAGMENTS)
     return replace(method, fragments=fragments) if fragments > situation.num_fragments else method
 
 

@@ -1,7 +1,7 @@
 """What the ranks' counters say about a training: how far it is, and whether the hosts helped.
 
 The rate of a host alone is estimated from the run itself. It is the host's samples over the time in
-which it neither waited nor exchanged. The first step is counted apart, because it warms up.
+which it neither waited, exchanged nor coded. The first step is counted apart, because it warms up.
 """
 
 from __future__ import annotations
@@ -21,6 +21,9 @@ _HELPS = 1.05
 _SHORT_STEP = 0.02
 """Seconds. thinwire's own Python takes about 2 ms of a step, which a lone host would save and the
 counters can't tell from the script's. With shorter steps, that would fake a speed-up."""
+
+_HIDDEN = 0.5
+"""The part of a step behind which DDP can hide its exchange, which is most of the backward pass."""
 
 _SAME_BYTES = 0.1
 
@@ -188,6 +191,7 @@ def summarize(
     is_split: bool = False,
     same_samples: bool | None = True,
     has_lost: bool = False,
+    ddps_exchanges: float = 0.0,
 ) -> Summary:
     """Whether the other hosts helped, and what they sent.
 
@@ -196,6 +200,7 @@ def summarize(
         is_split: Whether each host holds only a part of the model.
         same_samples: Whether one host would have trained on as many samples. None is unknown.
         has_lost: Whether a rank is lost. Its counters then lack its last seconds.
+        ddps_exchanges: The seconds in which the link would carry all steps' gradients, if known.
     """
     ranks = [rank for host in hosts for rank in host.ranks]
     samples, seconds = sum(rank.samples for rank in ranks), max(rank.elapsed for rank in ranks)
@@ -236,6 +241,9 @@ def summarize(
             )
         else:
             verdict += f"about {_duration(alone)} for the same samples, {gain:.2f}× as long{fits}."
+    if ddps_exchanges:
+        ddps = _seconds_of_ddp(ranks, ddps_exchanges)
+        verdict += f" DDP would take about {_duration(ddps)} on this link."
     if same_samples is None and gain >= _HELPS:
         details += " The hosts save time only if the script takes fewer steps than on one host."
     if gain < _HELPS and not has_lost:
@@ -245,6 +253,18 @@ def summarize(
             f"{percent_words(fastest.waiting)} of the time."
         )
     return Summary(verdict=verdict, details=details, seconds=seconds, seconds_alone=alone)
+
+
+def _seconds_of_ddp(ranks: Sequence[Counters], exchanges: float) -> float:
+    """Each rank would train on an equal share, and each step would wait for the slowest one.
+
+    >>> fast, slow = Counters(samples=90, busy=10), Counters(samples=30, busy=10)
+    >>> _seconds_of_ddp([fast, slow], 1.0), _seconds_of_ddp([fast, slow], 100.0)
+    (20.0, 110.0)
+    """
+    share = sum(rank.samples for rank in ranks) / len(ranks)
+    computing = max(Host("", [rank]).seconds_alone(share) for rank in ranks if rank.rate_alone)
+    return max(computing, exchanges + (1 - _HIDDEN) * computing)
 
 
 def setup_words(setup: float, seconds: float) -> str:

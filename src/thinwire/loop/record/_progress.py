@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import math
+import os
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -20,6 +21,7 @@ import torch
 
 from thinwire._backend.connections import METER
 from thinwire._base import clock, live_line, log
+from thinwire._base.cores import has_own_cores, num_processors
 from thinwire._base.observing import explain, tell
 from thinwire._base.printing import printable
 from thinwire.loop.base._links import time_all_reduce
@@ -89,9 +91,14 @@ class _Traffic:
         return sum(meter.sent for meter in (self.comm.meter, *self._servers))
 
     @property
+    def num_steps(self) -> int:
+        """Those that DDP would have taken."""
+        return len(self._steps)
+
+    @property
     def gradient_bytes(self) -> int:
         """The size of all its steps' gradients."""
-        return len(self._steps) * self._step_bytes
+        return self.num_steps * self._step_bytes
 
     def stepped(self, step: int) -> None:
         """The training is at this step."""
@@ -99,6 +106,16 @@ class _Traffic:
             self._step_bytes = sum(param.nbytes for param in self._params())
             self._params = tuple  # or a model whose training has ended would stay in memory
         self._steps = range(self._steps.start if self._steps else step, step + 1)
+
+
+def _stolen_by_coding(training: Training) -> float:
+    """The seconds by which each second of coding in the background delays the steps."""
+    threads = torch.get_num_threads()
+    ranks = 1 if has_own_cores() else int(os.environ.get("LOCAL_WORLD_SIZE") or 1)
+    has_spare_core = num_processors() > threads * ranks
+    if has_spare_core or not all(param.is_cpu for param in training.params()):
+        return 0.0
+    return 1 / threads
 
 
 class Progress:
@@ -135,6 +152,8 @@ class Progress:
         self._setup_before = 0.0
         self.host_names: list[str] = []
         self.link_rate = 0.0
+        self._latency = 0.0
+        self._stolen = _stolen_by_coding(training)
         self._sent_before = 0
         self._planning = 0.0
         self._print_at, self._send_at = _FIRST_LINE, 0.0
@@ -178,6 +197,7 @@ class Progress:
         meter.left_out.sent += meter.sent - sent
         meter.left_out.received += meter.received - received
         meter.left_out.messages_sent += meter.messages_sent - messages
+        self._latency = latency
         rate = 2 * (count - 1) / count * _PROBE_BYTES / max(seconds - latency, 1e-6)
         self.link_rate = float(f"{8 * rate:.2g}") / 8
         return (
@@ -194,6 +214,7 @@ class Progress:
         """The time, and the seconds so far that went into waiting, exchanging and planning."""
         phases = [traffic.comm.meter.phases.seconds() for traffic in self._traffic]
         lost = sum(seconds.get(name, 0.0) for seconds in phases for name in _EXCHANGING)
+        lost += self._stolen * sum(traffic.comm.meter.coded for traffic in self._traffic)
         return self._comm.now(), lost + self._planning
 
     @contextlib.contextmanager
@@ -342,10 +363,15 @@ class Progress:
         is_split = self._training.method == "split"
         same_samples = is_split or current_launch().same_samples()
         has_lost = bool(lost_ranks(self._comm))
-        summary = summarize(self._by_host(self._counters), is_split, same_samples, has_lost)
+        hosts = self._by_host(self._counters)
         if is_split or has_lost or self._first_step is None:
-            return summary
+            return summarize(hosts, is_split, same_samples, has_lost)
         gradient_bytes = sum(traffic.gradient_bytes for traffic in self._traffic)
+        exchanges = 0.0
+        if self.link_rate:
+            exchanges = 2 * (1 - 1 / len(hosts)) * gradient_bytes / self.link_rate
+            exchanges += self._latency * sum(traffic.num_steps for traffic in self._traffic)
+        summary = summarize(hosts, is_split, same_samples, has_lost, exchanges)
         details = summary.details + ddps_bytes_words(self._counters, gradient_bytes)
         return replace(summary, details=details)
 

@@ -73,6 +73,7 @@ class Weights:
         buffers: the tensors to take from rank 0, by name.
         edited: the share of the trained weights that the script has changed since the last step.
         bases: by name, the values of trained parameters in the method's global model.
+        find_bases: gives them instead, if that model keeps changing. All ranks call it. Blocks.
         form: in which a parameter's difference from its base travels.
         jumped_at: the step at which the rank last went on from loaded weights, or 0.
         is_jumping: whether the ranks have yet to agree on those.
@@ -83,6 +84,7 @@ class Weights:
     buffers: dict[str, torch.Tensor]
     edited: float = 0.0
     bases: dict[str, torch.Tensor] = field(default_factory=dict)
+    find_bases: Callable[[Comm], dict[str, torch.Tensor]] | None = None
     form: MeanForm = "none"
     jumped_at: float = 0.0
     is_jumping: bool = False
@@ -153,9 +155,10 @@ def _find_mean(control: Control, own: Weights, last: Mean | None) -> Mean:
     if len(set(mean.sources)) == 1:
         return mean
     repeated = last is not None and last.sources == mean.sources
-    report = [own.digests, repeated, digests_of(own.bases)]
+    report = [own.digests, repeated, digests_of(own.bases), own.find_bases is not None]
     report.append([own.jumped_at, own.is_jumping, own.zeros])
-    tables, unchanged, bases, edits = zip(*control.share(report, "own tensors"), strict=True)
+    reports = control.share(report, "own tensors")
+    tables, unchanged, versions_of_bases, can_find_bases, edits = zip(*reports, strict=True)
     if last is not None and all(unchanged):
         return Mean(own, mean.sources, last.params, last.unlike, last.nbytes)
     differing = []
@@ -169,14 +172,19 @@ def _find_mean(control: Control, own: Weights, last: Mean | None) -> Mean:
         collectives.broadcast(control.comm, source_P, source, tag="shared model")
         mean.nbytes = source_P.nbytes
         return mean
-    # Processors that round differently may have let the global models drift apart, and under
-    # `continuous` a fragment may have arrived on some ranks only.
-    common = {name for name in bases[0] if all(x.get(name) == bases[0][name] for x in bases)}
+    bases = own.bases
+    is_large = sum(own.params[name].numel() for name in differing) >= _ROUNDED_FROM
+    if own.find_bases is not None and all(can_find_bases) and is_large:
+        bases = own.find_bases(control.comm)
+        versions_of_bases = control.share(digests_of(bases), "bases")
+    # Processors that round differently may have let the global models drift apart.
+    first, *others = versions_of_bases
+    common = {name for name in first if all(x.get(name) == first[name] for x in others)}
     rounded = {name: own.params[name] for name in differing if name in common}
     if sum(x.numel() for x in rounded.values()) < _ROUNDED_FROM:
         rounded = {}
     if rounded:
-        _average_changes(control.comm, rounded, mean)
+        _average_changes(control.comm, rounded, bases, mean)
     if whole := {name: own.params[name] for name in differing if name not in rounded}:
         mean_P = _copy_into_one(whole, mean.params).div_(control.comm.size)
         collectives.all_reduce(control.comm, mean_P, tag="shared model")
@@ -199,9 +207,11 @@ def _only_source(edits: Sequence[Sequence[Any]]) -> int | None:
     return None
 
 
-def _average_changes(comm: Comm, params: Mapping[str, torch.Tensor], mean: Mean) -> None:
+def _average_changes(
+    comm: Comm, params: Mapping[str, torch.Tensor], bases: Mapping[str, torch.Tensor], mean: Mean
+) -> None:
     """Add to `mean` each parameter's base plus the mean of its rounded changes. Blocks."""
-    bases, form = mean.own.bases, mean.own.form
+    form = mean.own.form
     change_P = _copy_into_one(params, mean.params)
     for name in params:
         mean.params[name].sub_(bases[name])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import TypeAlias
 
 import torch
 from torch import nn
@@ -14,7 +15,8 @@ from thinwire.loop.base._equalize import digests_of
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.shared._mean import Mean, Weights
 from thinwire.methods import Method
-from thinwire.methods._stream import last_jump
+from thinwire.methods._stream import common_model_of, last_jump
+from thinwire.wire.base import Comm
 
 _SMALL = 1 << 16
 """Bytes up to which a buffer is compared even if its checksum hasn't changed."""
@@ -91,6 +93,30 @@ class Swap:
         return bool(written or replaced)
 
 
+_Places: TypeAlias = dict[str, tuple[slice, torch.Size]]
+
+
+def _places_in(loop: Loop, names: Mapping[int, str]) -> _Places:
+    """Where the loop's flat vector has the parameters with these ids, by their names."""
+    return {
+        names[id(param)]: (slice(layer.start, layer.stop), param.shape)
+        for param, layer in zip(loop.flat.params, loop.flat.layers, strict=True)
+        if id(param) in names
+    }
+
+
+def _named(
+    vectors: Sequence[torch.Tensor | None], places: Sequence[_Places]
+) -> dict[str, torch.Tensor]:
+    """Views of the parameters in those flat vectors that exist."""
+    return {
+        name: vector[span].view(shape)
+        for vector, own_places in zip(vectors, places, strict=True)
+        if vector is not None
+        for name, (span, shape) in own_places.items()
+    }
+
+
 class SharedModel:
     """A rank's model, into which the mean of all ranks' models can be swapped.
 
@@ -155,17 +181,22 @@ class SharedModel:
         edited, form = self.edited(), self._loops[-1].method.mean_form
         jumps = [last_jump(loop.worker) for loop in self._loops]
         is_jumping = not all(is_settled for _, is_settled in jumps)
-        by_id: dict[int, torch.Tensor] = {}
-        for loop in () if edited or is_jumping or form == "none" else self._loops:
-            if (theta_P := loop.runner.global_params) is not None:
-                for param, layer in zip(loop.flat.params, loop.flat.layers, strict=True):
-                    by_id[id(param)] = theta_P[layer.start : layer.stop].view(param.shape)
-        bases = {name: by_id[id(p)] for name, p in params.items() if id(p) in by_id}
+        loops = () if edited or is_jumping or form == "none" else self._loops
+        names = {id(param): name for name, param in params.items()}
+        places = [_places_in(loop, names) for loop in loops]
+        copiers = [common_model_of(loop.worker) for loop in loops]
+
+        def find_bases(comm: Comm) -> dict[str, torch.Tensor]:
+            return _named([copy and copy(comm) for copy in copiers], places)
+
+        is_streamed = bool(loops) and all(copiers)
+        thetas = [None if is_streamed else loop.runner.global_params for loop in loops]
         return Weights(
             {name: p.data for name, p in params.items()},
             buffers,
             edited,
-            bases,
+            _named(thetas, places),
+            find_bases if is_streamed else None,
             form,
             jumped_at=max(step for step, _ in jumps),
             is_jumping=is_jumping,

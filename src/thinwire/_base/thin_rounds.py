@@ -1,0 +1,76 @@
+"""How much a round of `continuous` carries on a link. The method steers by it, and a plan predicts
+by it, so this file loads no torch.
+
+The loss suffers when gradients are taken at weights that have drifted apart. So a slow link makes a
+round thinner and not longer: it then carries only the signs of the largest entries.
+"""
+
+from __future__ import annotations
+
+import math
+
+DENSE_BITS = 4.125
+"""For each weight in a dense round: four bits, and its share of a block's scale."""
+
+SIGNS_BELOW = 3.0
+"""The bits for each weight below which a link gets signs. Above, dense rounds are short enough."""
+
+AVERAGE_BITS = 1.0
+"""So many bits of signs for each weight count as one average. A link that can't carry these within
+`max_steps` makes the workers wait, or their weights would drift apart without bound."""
+
+LEAST_GROUPS = 2
+"""A round of signs sends its fragments in at least so many messages, one after the other. While one
+travels, the workers merge and offer the other."""
+
+MESSAGE_SECONDS = 0.02
+"""The time on the wire at which a message aims. A script's collective may wait for a whole one."""
+
+_HIGHEST_DENSITY = 0.4
+"""More signs would be those of small entries, which the common size distorts."""
+
+_FILL = 0.85
+"""The part of its steps that a round should take. One that is a little late misses a whole step."""
+
+
+def wire_seconds(steps_seconds: float, fixed: float) -> float:
+    """The time that a round's bytes should take.
+
+    Args:
+        steps_seconds: of the steps in which the round should end.
+        fixed: the round's latency and coding. Bytes get at least as long, or the link would idle.
+
+    >>> wire_seconds(1.0, 0.1), wire_seconds(1.0, 3.0)
+    (0.75, 3.0)
+    """
+    return max(_FILL * steps_seconds - fixed, fixed)
+
+
+def least_bits(min_steps: int, max_steps: int) -> float:
+    """Of a round. With fewer, the workers would wait as long, and code more often."""
+    return AVERAGE_BITS * min_steps / max_steps
+
+
+def num_messages(seconds: float, latency: float) -> int:
+    """For bytes that take so long. Each message costs `latency`, which should stay an eighth."""
+    return int(seconds / max(MESSAGE_SECONDS, 8 * latency))
+
+
+def bits_of(density: float) -> float:
+    """For each weight, if this share of them is sent as a sign and a coded index."""
+    return density * (math.log2(math.e / density) + 1.1 - density)
+
+
+MOST_SIGN_BITS = bits_of(_HIGHEST_DENSITY)
+
+
+def density_of(bits: float) -> float:
+    """The share of the weights whose signs take so many bits for each weight.
+
+    >>> round(density_of(bits_of(0.01)), 4), density_of(4.0)
+    (0.01, 0.4)
+    """
+    density = _HIGHEST_DENSITY
+    for _ in range(6):  # an entry's cost changes only with the density's logarithm
+        density = min(density * bits / bits_of(density), _HIGHEST_DENSITY)
+    return density

@@ -1,0 +1,217 @@
+"""On a slow link, `continuous` sends signs in short rounds, follows the link, and loses nothing."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from thinwire._base.thin_rounds import DENSE_BITS, bits_of, density_of
+from thinwire.cluster import Site
+from thinwire.compress._signs import (
+    largest_on_device,
+    largest_signs,
+    pack_signs,
+    signs_of_unsorted,
+    unpack_signs,
+)
+from thinwire.methods import Continuous
+from thinwire.methods._steering import Reading, Steering
+from thinwire.methods._stream import Stream
+from thinwire.wire.base import Work
+from thinwire.wire.virtual import World
+from thinwire.worker import Plan, Worker
+
+NUMEL, STEPS = 40_000, 60
+ROUND_BYTES = DENSE_BITS / 8 * NUMEL
+
+
+def noise(*shape, seed=0):
+    return torch.randn(*shape, generator=torch.Generator().manual_seed(seed))
+
+
+MOVES = noise(4, 1, NUMEL) + noise(4, STEPS, NUMEL, seed=1)
+"""What each step subtracts from the weights, by rank and step. A rank keeps its direction."""
+
+
+@pytest.fixture
+def train(fed, monkeypatch):
+    """Steps take a second. Returns each rank's final weights, and what it had at each step."""
+    base, cluster = fed
+    send_the_rest = Stream._send_the_rest
+
+    def note_the_rest(stream):
+        stream._merge()
+        kept_back = torch.zeros(NUMEL)
+        for fragment in stream._fragments:
+            for (part, num_parts), values in fragment._unsent.items():
+                kept_back[fragment.part][part::num_parts] += values
+        theta = stream._theta.clone()
+        stream._w.rest = SimpleNamespace(
+            theta=theta, own=stream._w.params - theta, kept_back=kept_back
+        )
+        send_the_rest(stream)
+
+    monkeypatch.setattr(Stream, "_send_the_rest", note_the_rest)
+
+    def run(size, round_seconds, *, hosts="", shares=None, latency=0.0, moves=MOVES, **settings):
+        plan = Plan(
+            shares=shares or (1,) * size, steps=STEPS, speeds=(1.0,) * size, evaluate_at="call"
+        )
+
+        def program(comm):
+            body = base(plan, comm.rank, [(NUMEL,)], list(moves[comm.rank]))
+            w, steps = Worker(comm, body), []
+
+            def apply(direction, lr_scale=1.0):
+                comm.spend(Work(elapsed=1.0))
+                stream = w.under_way.get("stream")
+                state = {"round": stream._round, "form": stream._steering.form} if stream else {}
+                steps.append(SimpleNamespace(time=comm.now(), **state))
+                body.params.sub_(direction)
+
+            body.apply, w.evaluate = apply, lambda *_, **__: None
+            Continuous(pace="equal", **settings).worker(w)
+            return SimpleNamespace(params=body.params, steps=steps, rest=getattr(w, "rest", None))
+
+        rate = ROUND_BYTES / round_seconds
+        machines = replace(cluster(size), default_latency=latency)
+        nodes = tuple(replace(node, egress=rate, ingress=rate) for node in machines.nodes)
+        sites = ()
+        if hosts:
+            nodes = tuple(replace(n, site=at) for n, at in zip(machines.nodes, hosts, strict=True))
+            sites = tuple(Site(name=name, uplink=rate, host=True) for name in dict.fromkeys(hosts))
+        return World(replace(machines, nodes=nodes, sites=sites)).run(program)
+
+    return run
+
+
+def assert_all_arrives(ranks, shares=None, moves=MOVES):
+    """Signs lose nothing. The last round then loses only its rounding of what was left."""
+    shares = torch.tensor(shares or (1,) * len(ranks))
+    shares = shares / shares.sum()
+    expected = -shares @ moves[: len(ranks)].sum(1)
+    own = shares @ torch.stack([rank.rest.own for rank in ranks])
+    left = own + sum(rank.rest.kept_back for rank in ranks)
+    assert torch.allclose(ranks[0].rest.theta + left, expected, atol=1e-3)
+    assert all(rank.params.equal(ranks[0].params) for rank in ranks)
+    assert (ranks[0].params - expected).norm() < 0.35 * left.norm()
+
+
+@pytest.mark.parametrize("hosts", ["ab", "abc", "abcd", "aab", "abbc"])
+def test_rounds_stay_short_and_all_updates_arrive_once(train, hosts):
+    ranks = train(len(hosts), 10.0, hosts=hosts)
+    last = ranks[0].steps[-1]
+    assert last.form.density
+    assert last.round > STEPS / 2.5
+    assert last.time < STEPS + 1
+    assert_all_arrives(ranks)
+
+
+def test_signs_count_by_their_samples(train):
+    assert_all_arrives(train(2, 10.0, shares=(7, 1)), (7, 1))
+
+
+def test_a_link_on_which_dense_rounds_would_wait_delays_no_step(train):
+    assert train(2, 40.0)[0].steps[-1].time < STEPS + 1
+    assert train(2, 40.0, signs=False)[0].steps[-1].time > 1.3 * STEPS
+
+
+def test_a_fast_link_keeps_four_bits_and_needs_no_further_round(train):
+    ranks = train(4, 0.3)
+    assert not any(step.form.density for step in ranks[0].steps[1:])
+    assert ranks[0].rest is None
+
+
+def test_latency_alone_makes_no_round_thin(train):
+    assert not any(step.form.density for step in train(3, 0.3, latency=1.0)[0].steps[1:])
+
+
+def test_the_fragments_of_a_thin_round_share_their_latency(train):
+    # One after the other, they would need over three steps for their latency alone.
+    assert train(2, 10.0, latency=0.2, fragments=16)[0].steps[-1].round > STEPS / 2.5
+
+
+def test_weights_that_never_move_get_no_noise(train):
+    moves = MOVES.clone()
+    moves[:, :, NUMEL // 100 :] = 0
+    ranks = train(3, 10.0, moves=moves)
+    assert not ranks[0].params[NUMEL // 100 :].any()
+    assert_all_arrives(ranks, moves=moves)
+
+
+def test_a_rank_that_has_diverged_spoils_all(train):
+    moves = MOVES.clone()
+    moves[1, 20, 7] = math.nan
+    assert all(rank.params.isnan().any() for rank in train(3, 10.0, moves=moves))
+
+
+def test_the_density_follows_a_link_that_changes():
+    steering = Steering(10**6, min_steps=2, max_steps=1000, is_simulated=True)
+
+    def forms(dense_seconds, count=8):
+        reading = Reading(step=1.0, bit_time=dense_seconds / DENSE_BITS, fixed=0.1)
+        return [steering.choose([reading, Reading(step=3.0)]) for _ in range(count)]
+
+    assert not forms(1.0)[-1].density
+    assert forms(10.0)[0].bits * 10.0 / DENSE_BITS < 2
+    slow = forms(100.0)[-1]
+    assert 0.8 < slow.bits * 100.0 / DENSE_BITS < 2
+    recovering = forms(1.0)
+    assert recovering[0].bits == pytest.approx(2 * slow.bits)  # it may have been a shaper's burst
+    assert not recovering[-1].density
+
+
+def test_a_busy_processor_makes_no_round_of_short_steps_thin():
+    steering = Steering(10**5, min_steps=2, max_steps=32, is_simulated=False)
+    steering.note_step(0.002)
+    timer = steering.timer_for(10**5 // 40)
+    timer.note(0.03, 10**5 // 80, num_ends=2)  # one of forty fragments has stalled
+    steering.note_wire(timer)
+    steering.note_round(0.06)
+    assert not steering.choose([steering.reading]).density
+
+
+@pytest.mark.parametrize("density", [0.005, 0.02, 0.1, 0.3, 0.4])
+def test_signs_take_the_bits_that_the_density_was_chosen_for(density):
+    signs = largest_signs(noise(10**6), density)
+    buffers = pack_signs([signs], [10**6])
+    # At high densities, the smallest entries are left out.
+    assert 0.8 < 8 * sum(x.nbytes for x in buffers) / 10**6 / bits_of(density) < 1.03
+    assert density_of(bits_of(density)) == pytest.approx(density, rel=0.01)
+
+
+@pytest.mark.parametrize("kind", ["noise", "equal", "mostly zero", "large where sampled"])
+def test_a_sample_finds_about_the_largest_entries_whatever_the_vector(kind):
+    x = noise(1 << 18)
+    if kind == "equal":
+        x = x.sign()
+    elif kind == "mostly zero":
+        x[1000:] = 0
+    elif kind == "large where sampled":
+        x[::15] *= 100
+    signs, exact = largest_signs(x, 0.02), largest_signs(x.double(), 0.02)
+    assert len(signs.index_K) == pytest.approx(len(exact.index_K), rel=0.25)
+    assert signs.value_K.sign().equal(x[signs.index_K].sign())
+    assert x[signs.index_K].abs().min() >= x.index_fill(0, signs.index_K.long(), 0).abs().max()
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_packed_signs_come_back_with_the_same_bits(seed):
+    counts = torch.randint(0, 300, (5,), generator=torch.Generator().manual_seed(seed)).tolist()
+    vectors = [noise(n, seed=seed) * (n % 3) * 10.0 ** -(n % 20) for n in counts]
+    sent = [largest_signs(x, 0.02 * (seed + 1)) for x in vectors]
+    for own, came in zip(sent, unpack_signs(pack_signs(sent, counts), counts), strict=True):
+        assert own.index_K.equal(came.index_K)
+        assert own.value_K.equal(came.value_K)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+def test_a_device_chooses_the_signs_that_a_processor_does(dtype):
+    x = noise(20_000).to(dtype)
+    on_device, on_host = signs_of_unsorted(*largest_on_device(x, 0.05)), largest_signs(x, 0.05)
+    assert on_device.index_K.equal(on_host.index_K)
+    assert on_device.value_K.equal(on_host.value_K)
