@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import copy
+import random
+import string
 from abc import abstractmethod
 from dataclasses import dataclass
 from functools import cached_property
@@ -251,6 +253,27 @@ class GatedCloze(Cloze):
         )
 
 
+class GapAttender(nn.Module):
+    """Names the character in the middle of nine, by torch's own encoder layers."""
+
+    def __init__(self, vocabulary: int):
+        super().__init__()
+        self.characters, self.classes = nn.Embedding(vocabulary + 1, 32), nn.Linear(32, vocabulary)
+        self.places = nn.Parameter(torch.randn(9, 32))
+        layers = (nn.TransformerEncoderLayer(32, 2, 128, 0.0, batch_first=True) for _ in range(2))
+        self.blocks = nn.Sequential(*layers)
+
+    def forward(self, tokens: torch.Tensor) -> torch.Tensor:
+        return self.classes(self.blocks(self.characters(tokens) + self.places)[:, 4])
+
+
+class AttendedCloze(Cloze):
+    """The same characters, guessed by a transformer's encoder."""
+
+    def model(self) -> nn.Module:
+        return GapAttender(self.text.vocabulary)
+
+
 class Recurrent(nn.Module):
     """A GRU that predicts the next character."""
 
@@ -268,6 +291,23 @@ class RecurrentText(Shakespeare):
 
     def model(self) -> nn.Module:
         return Recurrent(self.vocabulary)
+
+
+@dataclass(frozen=True, kw_only=True)
+class MadeUpText(Shakespeare):
+    """Each of 24 letters mostly follows from the two before it, by a random table. A short training
+    ends while it is still learning that table, so a small lag shows as a large gap in the loss."""
+
+    @cached_property
+    def _text(self) -> str:
+        draw = random.Random(0)
+        letters = string.ascii_lowercase[:24]
+        table = {a + b: draw.choices(letters, k=2) for a in letters for b in letters}
+        text = list(letters[:2])
+        for _ in range(250_000):
+            choices = table[text[-2] + text[-1]] if draw.random() < 0.95 else letters
+            text.append(draw.choice(choices))
+        return "".join(text)
 
 
 class Workload(NamedTuple):
@@ -297,4 +337,7 @@ WORKLOADS = {
     "coder-4x": Workload(Autoencoder(), 2, 32, 400, "adamw", 0.016, 0.01),
     "gated": Workload(GatedCloze(), 2, 64, 400, "adamw", 0.003, 0.01),
     "gru": Workload(RecurrentText(context=16), 2, 8, 300, "adamw", 0.004, 0.01),
+    "encoder-on-4": Workload(AttendedCloze(), 4, 16, 400, "adamw", 0.004, 0.01),
+    "steep-gpt": Workload(MadeUpText(width=48, context=16), 2, 16, 400, "adamw", 0.004, 0.1),
+    "steep-gpt-on-4": Workload(MadeUpText(width=48, context=16), 4, 8, 400, "adamw", 0.008, 0.1),
 }

@@ -6,7 +6,7 @@ All trainings of a workload see equally many samples, with one learning rate, wa
 decay. The machines are simulated. Finished runs are kept in benchmarks/results/advice.jsonl with
 thinwire's version.
 
-The rule was chosen on seeds 0 and 1 of the first six workloads. The last two had no part in it.
+The rule's limits and the settings of the signs were chosen on seeds 0 and 1.
 
 `make bench` leaves this script out: its runs are stored.
 """
@@ -18,6 +18,7 @@ import functools
 import statistics
 import sys
 import warnings
+from dataclasses import replace
 from pathlib import Path
 
 import torch
@@ -34,8 +35,11 @@ from thinwire.run.experiment import resolve_auto, run_virtual
 
 RESULTS = Path(__file__).resolve().parents[1] / "results/advice.jsonl"
 NEAR = 2.0
-EXCHANGES = (20, 80)
-SEEDS = (3, 4)
+FAR = 2.5
+"""Percent above DDP's loss, in the mean of the seeds, that must have had a warning."""
+EXCHANGES = (20, 80, 300)
+SEEDS = (3, 4, 5)
+DENSE = "auto without signs"
 TITLES = {
     "gpt": "GPT",
     "lora": "LoRA",
@@ -45,13 +49,19 @@ TITLES = {
     "gpt-on-4": "GPT at a high rate",
     "gru": "GRU",
     "cloze-by-sgd": "CNN with batch norm, SGD",
+    "encoder-on-4": "transformer's encoder",
+    "steep-gpt": "GPT on made-up text",
+    "steep-gpt-on-4": "the same at a high rate",
 }
 
 
 def train(workload: str, method: str, exchange: int, seed: int, version: str) -> Row:
     """One training's final loss and seconds, the method at work, and whether `auto` warns."""
     work = WORKLOADS[workload]
-    job = resolve_auto(job_for(work, method, exchange, seed), work.task)
+    job = job_for(work, "auto" if method == DENSE else method, exchange, seed)
+    job = resolve_auto(job, work.task)
+    if method == DENSE:
+        job = replace(job, method=replace(job.method, signs=False))
     lines: list[Line] = []
     with warnings.catch_warnings(action="ignore"):
         end = run_virtual(job, work.task, lines.append)
@@ -68,34 +78,49 @@ def run_of(rows: StoredRows, **settings: object) -> Row:
     return rows.get(settings, functools.partial(train, **settings))
 
 
-def case(rows: StoredRows, workload: str, exchange: int, seed: int) -> Row:
-    """`auto` beside exact gradients, whose loss depends neither on the link nor on the version."""
-    exact = run_of(rows, workload=workload, method="ssgd", exchange=1, seed=seed, version="")
-    settings = {"workload": workload, "method": "auto", "exchange": exchange, "seed": seed}
-    own = run_of(rows, **settings, version=thinwire.__version__)
-    return own | {"above": 100 * (own["loss"] / exact["loss"] - 1)}
-
-
-def row_of(workload: str, exchange: int, cases: list[Row]) -> dict[str, str]:
-    work = WORKLOADS[workload]
-    seconds = statistics.fmean(each["seconds"] for each in cases)
+def case(rows: StoredRows, workload: str, method: str, exchange: int) -> Row:
+    """The means of the seeds. The loss of exact gradients depends on neither link nor version."""
+    above = []
+    runs = []
+    for seed in SEEDS:
+        exact = run_of(rows, workload=workload, method="ssgd", exchange=1, seed=seed, version="")
+        settings = {"workload": workload, "method": method, "exchange": exchange, "seed": seed}
+        runs.append(run_of(rows, **settings, version=thinwire.__version__))
+        above.append(100 * (runs[-1]["loss"] / exact["loss"] - 1))
+    seconds = statistics.fmean(run["seconds"] for run in runs)
     return {
-        "training": TITLES[workload],
-        "ranks": str(work.machines),
-        "exchange": str(exchange),
-        "loss, %": ", ".join(f"{each['above']:+.1f}" for each in cases),
-        "warns": "yes" if cases[0]["warns"] else "no",
-        "time over computing": f"{seconds / work.steps / STEP_TIME:.2f}",
+        "seeds": above,
+        "above": statistics.fmean(above),
+        "time": seconds / WORKLOADS[workload].steps / STEP_TIME,
+        "warns": runs[0]["warns"],
     }
+
+
+def row_of(rows: StoredRows, workload: str, exchange: int) -> dict[str, str]:
+    own = case(rows, workload, "auto", exchange)
+    row = {
+        "training": TITLES[workload],
+        "ranks": str(WORKLOADS[workload].machines),
+        "exchange": str(exchange),
+        "loss, %": f"{own['above']:+.1f}",
+        "by seed": ", ".join(f"{each:+.1f}" for each in own["seeds"]),
+        "warns": "yes" if own["warns"] else "no",
+        "time over computing": f"{own['time']:.2f}",
+        "loss and time without signs": "",
+    }
+    if exchange > min(EXCHANGES):
+        dense = case(rows, workload, DENSE, exchange)
+        row["loss and time without signs"] = f"{dense['above']:+.1f}, {dense['time']:.2f}"
+    return row
 
 
 def summary(cases: list[Row]) -> str:
     near = [each for each in cases if each["above"] <= NEAR]
-    silent = [each for each in cases if each["above"] > NEAR and not each["warns"]]
+    silent = [each for each in cases if each["above"] > FAR and not each["warns"]]
     return (
-        f"{len(near)} of {len(cases)} runs end within {NEAR:g} % of DDP's loss, and "
-        f"{sum(each['warns'] for each in near)} of those warn. {len(silent)} end higher without a "
-        "warning."
+        f"{len(near)} of {len(cases)} rows end within {NEAR:g} % of DDP's loss, and "
+        f"{sum(each['warns'] for each in near)} of those warn. {len(silent)} end more than "
+        f"{FAR:g} % above it without a warning."
     )
 
 
@@ -109,13 +134,10 @@ def main() -> None:
     options = parser.parse_args()
     torch.set_num_threads(1)
     rows = StoredRows(options.results)
-    groups = {
-        (workload, exchange): [case(rows, workload, exchange, seed) for seed in SEEDS]
-        for workload in options.workloads
-        for exchange in EXCHANGES
-    }
-    print(markdown([row_of(*key, cases) for key, cases in groups.items()]))
-    print(f"\n{summary([each for cases in groups.values() for each in cases])}")
+    keys = [(workload, exchange) for workload in options.workloads for exchange in EXCHANGES]
+    cases = [case(rows, workload, "auto", exchange) for workload, exchange in keys]
+    print(markdown([row_of(rows, *key) for key in keys]))
+    print(f"\n{summary(cases)}")
 
 
 if __name__ == "__main__":

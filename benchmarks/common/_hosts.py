@@ -17,7 +17,7 @@ _DEADLINE = 3600.0
 
 def invitation_in(log: Path, first: subprocess.Popen[Any]) -> str:
     until = time.monotonic() + _DEADLINE
-    while not (match := re.search(r"thinwire join (\S+)\n", log.read_text())):
+    while not (match := re.search(r"thinwire join (tw\S+)\s", log.read_text())):
         if first.poll() is not None or time.monotonic() > until:
             sys.exit(f"the first host has printed no invitation:\n{log.read_text()}")
         time.sleep(0.2)
