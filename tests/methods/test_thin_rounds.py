@@ -140,6 +140,7 @@ def test_weights_that_never_move_get_no_noise(train):
     moves[:, :, NUMEL // 100 :] = 0
     ranks = train(3, 10.0, moves=moves)
     assert not ranks[0].params[NUMEL // 100 :].any()
+    assert all(step.form.density for step in ranks[0].steps[10:])
     assert_all_arrives(ranks, moves=moves)
 
 

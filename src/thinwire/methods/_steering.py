@@ -123,7 +123,9 @@ class Steering:
 
     def note_round(self, seconds: float) -> None:
         """A round in the present form has ended."""
-        if self._bit_times:  # a stall in the one sum that was timed didn't hold up all of them
+        # A stall in the one sum that was timed didn't hold up all of them. A round of signs bounds
+        # nothing, since it is short on any link if few weights move.
+        if self._bit_times and not self.form.density:
             self._bit_times[-1] = min(self._bit_times[-1], seconds / self.form.bits)
         self._fixed.append(max(seconds - self.form.bits * self._bit_time, 0.0))
 

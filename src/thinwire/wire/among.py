@@ -74,6 +74,10 @@ class Among(Comm):
     def _tag(self, tag: Tag) -> Any:
         return tag if self._number is None else (self._number, tag)
 
+    def sleep(self, seconds: float) -> None:
+        """See `Comm`."""
+        self._comm.sleep(seconds)
+
     def spend(self, work: Work) -> None:
         """See `Comm`."""
         self._comm.spend(work)

@@ -562,6 +562,11 @@ class Proxy:
         frames = () if arrival.packet is None else cast(Parcel, arrival.packet).frames
         self._answer(arrival.src, arrival.time, frames=frames)
 
+    def _sleep(self, seconds: float) -> None:
+        self._settle()
+        self._comm.sleep(seconds)
+        self._answer()
+
     def _sync(self) -> None:
         self._settle()
         self._answer()

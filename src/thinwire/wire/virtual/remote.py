@@ -263,6 +263,10 @@ class RemoteComm(Comm):
         (found, time), frames = self._session.call(self, "wait", src, tag, deadline)
         return Arrival(found, tag, Packet.from_frames(frames) if frames else None, time)
 
+    def sleep(self, seconds: float) -> None:
+        """See `Comm`: virtual seconds, in which the process's other programs go on."""
+        self._session.call(self, "sleep", seconds)
+
     def spend(self, work: Work) -> None:
         """See `Comm`."""
         self._session.spend(self, work, "spend")
