@@ -197,3 +197,22 @@ def test_a_batch_sampler_of_the_script_gets_no_exact_length():
     loader = DataLoader(data, batch_sampler=WholeBatches(DistributedSampler(data, 2, 0), 4, False))
     facts = Facts(division=source_of(loader, 2).division, length=len(data))
     assert "An epoch has about 3 batches" in describe_change([facts] * 2, None)
+
+
+class Doubling(Dataset):
+    def __init__(self):
+        self.rows = [["name", [1, 2]] for _ in range(8)]
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, index):
+        counts = self.rows[index][1]
+        counts[0] *= 2
+        return torch.tensor(counts)
+
+
+def test_the_comparison_leaves_rows_alone_that_reading_edits():
+    data = Doubling()
+    assert len(_samples.read_rows(data, 8, 4)) == 4
+    assert data.rows == Doubling().rows

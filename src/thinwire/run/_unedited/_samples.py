@@ -13,7 +13,7 @@ import re
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Sized
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -89,7 +89,29 @@ def _twin(dataset: Any) -> Any:
         twin.dataset = _twin(twin.dataset)
     elif isinstance(twin, ConcatDataset):
         twin.datasets = list(map(_twin, twin.datasets))
+    elif twin is not dataset and isinstance(twin, Sized):
+        attributes = getattr(twin, "__dict__", {})
+        for name, rows in attributes.items():
+            is_column = type(rows) is list and 0 < len(rows) == len(twin)
+            if is_column and type(rows[0]) in (list, dict):
+                attributes[name] = _CopiedRows(rows)
     return twin
+
+
+class _CopiedRows(list[Any]):
+    """Reading a sample may edit its row. Slow ranks read fewer, so their data would then differ."""
+
+    def __getitem__(self, index: Any) -> Any:
+        return _copied(super().__getitem__(index))
+
+
+def _copied(value: Any) -> Any:
+    """Not by `deepcopy`, which would copy the whole storage of a tensor's view."""
+    if type(value) is list:
+        return list(map(_copied, value))
+    if type(value) is dict:
+        return {key: _copied(part) for key, part in value.items()}
+    return value
 
 
 def _collated(collate: Any, sample: Any) -> tuple[int, ...]:
