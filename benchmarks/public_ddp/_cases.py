@@ -17,6 +17,7 @@ from public_ddp._programs import PROGRAMS, Program
 UNSEEN = (
     *("yolov5", "mmengine", "open_clip", "detection", "lora", "galore"),
     *("sentence_transformers", "speechbrain", "lerobot", "dpo", "ignite", "monai"),
+    *("melotts", "dino", "rtdetr", "clm", "fabric", "fastai"),
 )
 """The programs that `run` had never met, in the order of slow_link.md's list."""
 

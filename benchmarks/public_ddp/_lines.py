@@ -37,7 +37,7 @@ def is_named(path: str, output: Sequence[str]) -> bool:
 
 def choice_of(lines: Sequence[str]) -> str:
     """What `auto` took last: "local steps", "exact steps", or "" if no line says so."""
-    choices = re.findall(r"auto (?:chose|changes to) (.*?)(?:: |$)", "\n".join(lines), re.M)
+    choices = re.findall(r"auto (?:chose|changes to|keeps) (.*?)(?:: |$)", "\n".join(lines), re.M)
     if not choices:
         return ""
     return "local steps" if "continuous" in choices[-1] else "exact steps"

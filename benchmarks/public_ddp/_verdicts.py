@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from statistics import median
 
 from common._stored_rows import Row
@@ -124,23 +124,6 @@ def table(outcomes: Sequence[Outcome], missing: Sequence[Case]) -> str:
         f"{markdown([_row(outcome) for outcome in outcomes])}\n\n"
         f"Right: {num_right} of {len(outcomes)}. In {num_by_speed}, the fast rank got at least "
         f"{100 * BY_SPEED:.0f} % of the samples. thinwire ran at commit {commits}.{not_run}"
-    )
-
-
-def first_attempts(programs: Sequence[Sequence[Outcome]]) -> str:
-    """How each program's first run has ended, given all its outcomes."""
-    verdicts = [verdict_of(outcomes[0]) for outcomes in programs]
-    rows = [
-        {"program": outcomes[0].case.program.title, "first attempt": verdict}
-        for outcomes, verdict in zip(programs, verdicts, strict=True)
-    ]
-    # A false line makes a run wrong, although its model is right.
-    have_trained = [verdict_of(replace(x[0], false_lines=())) == RIGHT for x in programs]
-    return (
-        f"{markdown(rows)}\n\n"
-        f"Right at the first attempt: {verdicts.count(RIGHT)} of {len(verdicts)}, and "
-        f"{verdicts[-6:].count(RIGHT)} of the last six. Without the rule on false lines: "
-        f"{sum(have_trained)} of {len(verdicts)}."
     )
 
 

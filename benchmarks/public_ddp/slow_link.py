@@ -39,7 +39,7 @@ from public_ddp._programs import EPOCHS
 from public_ddp._resumed_runs import DELAY, LINK, STOP_AFTER, Training, measure
 from public_ddp._runs import prepared
 from public_ddp._table import SIDES, filled
-from public_ddp._verdicts import SEEDS, Outcome, earlier_failures, first_attempts, table
+from public_ddp._verdicts import SEEDS, Outcome, earlier_failures, table
 
 PAGE = ROOT / "benchmarks/public_ddp/slow_link.md"
 STORED = ROOT / "benchmarks/results/slow_link.jsonl"
@@ -119,8 +119,7 @@ def _outcomes(store: StoredRows, training: Training) -> Iterator[Outcome]:
             )
 
 
-def _table_of(store: StoredRows, names: list[str], is_mixed: bool) -> tuple[str, list[Outcome]]:
-    """The table of these programs' latest runs, and their earlier runs."""
+def stored_table(store: StoredRows, names: list[str], is_mixed: bool) -> str:
     latest = []
     earlier = []
     missing = []
@@ -130,21 +129,17 @@ def _table_of(store: StoredRows, names: list[str], is_mixed: bool) -> tuple[str,
             missing.append(training.case)
         latest += outcomes[-1:]
         earlier += outcomes[:-1]
-    return table(latest, missing), earlier
+    return "\n\n".join(filter(None, [table(latest, missing), earlier_failures(earlier)]))
 
 
 def stored_tables(store: StoredRows) -> dict[str, str]:
     """The page's tables, by their titles."""
     known = [name for name in CASES if name not in UNSEEN]
-    unseen = [name for name in UNSEEN if name in CASES]
-    tables = {}
-    for title, is_mixed in (("programs", False), ("mixed precision", True)):
-        text, earlier = _table_of(store, known, is_mixed)
-        tables[title] = "\n\n".join(filter(None, [text, earlier_failures(earlier)]))
-    attempts = [list(_outcomes(store, _training(name, "thinwire"))) for name in unseen]
-    tables["first attempts"] = first_attempts([outcomes for outcomes in attempts if outcomes])
-    tables["last attempts"] = _table_of(store, unseen, is_mixed=False)[0]
-    return tables
+    return {
+        "programs": stored_table(store, known, is_mixed=False),
+        "mixed precision": stored_table(store, known, is_mixed=True),
+        "unseen programs": stored_table(store, list(UNSEEN), is_mixed=False),
+    }
 
 
 def run(options: argparse.Namespace) -> int:
