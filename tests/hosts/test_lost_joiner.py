@@ -249,7 +249,7 @@ THIN = """
 import os, time, torch, torch.distributed as dist
 from thinwire.methods import _coded_sums, _steering
 
-_steering.SIGNS_BELOW, _steering.MOST_SIGN_BITS = torch.inf, 0.5
+_steering.SIGNS_BELOW, _steering.MOST_SIGN_BITS, _steering._JITTER = torch.inf, 0.5, 0
 dist.init_process_group("gloo")
 rank = dist.get_rank()
 torch.manual_seed(0)

@@ -121,8 +121,9 @@ def test_a_link_that_falls_to_a_quarter_costs_no_time(found):
 
 def test_a_link_that_falls_far_gets_thinner_rounds(found):
     assert len(found["the link falls far"]["said"]) == 1
-    # A dense round takes 10 s then, and 32 steps only 6.4 s. Only the last one is dense.
-    assert found["the link falls far"]["time"] < 1.1 * 400 * 0.2 + 10
+    # The first step includes the wait for the case's hour, so it is exact, and takes 32 s. Later, a
+    # dense round takes 10 s and 32 steps only 6.4 s, so dense rounds would add a minute.
+    assert found["the link falls far"]["time"] < 32 + 400 * 0.2 + 12
 
 
 def test_a_link_that_falls_too_far_for_the_learning_rate_is_warned_of_once(found):
