@@ -1,10 +1,11 @@
-"""Writes the README's tables and its picture, images/overview.svg, from the stored runs."""
+"""Writes the README's tables, its quoted output and its two pictures from the stored runs."""
 
 from __future__ import annotations
 
 import importlib
 import re
 import sys
+import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 from statistics import fmean, median
@@ -13,13 +14,16 @@ from typing import NamedTuple
 __all__ = ["picture", "readme_page"]
 
 HOUSE = Path(__file__).parents[1]
-sys.path.insert(0, str(HOUSE / "benchmarks"))
+sys.path[:0] = [str(HOUSE / "benchmarks"), str(HOUSE / "tools")]
+terminals = importlib.import_module("terminals")
 sharing = importlib.import_module("sharing.tables")
 real_models = importlib.import_module("finetuning.real_models")
 
 BLOCK = re.compile(r"(?s)(?<=<!-- written by tools/readme.py -->\n).*?(?=<!-- end -->)")
 OURS, OTHERS = "#1f6fc5", "#b4b9c0"
 WIDTH, HEIGHT, TOP, BOTTOM = 900, 300, 62, 270
+COLUMNS = 88
+"""A longer line of a code block scrolls sideways on GitHub."""
 SCALE = 105
 """Pixels of a bar as long as one machine's."""
 
@@ -34,9 +38,27 @@ class Bar(NamedTuple):
 
 def readme_page() -> str:
     """The whole text of README.md."""
-    first, second, third = BLOCK.split((HOUSE / "README.md").read_text("utf-8"))
-    run = real_models.overview(real_models.stored_contests())
-    return f"{first}\n{sharing.readme_table()}\n\n{second}\n{run}\n\n{third}"
+    blocks = iter([sharing.readme_table(), _choice_of_auto(), _table_of_run()])
+    return BLOCK.sub(lambda _: f"\n{next(blocks)}\n\n", (HOUSE / "README.md").read_text("utf-8"))
+
+
+def _choice_of_auto() -> str:
+    lines = terminals.stored_run("thinwire run --hosts 2 examples/plain_ddp.py")["lines"]
+    choice = next(line for line in lines if line.startswith("thinwire: auto chose"))
+    return f"```text\n{textwrap.fill(choice, COLUMNS)}\n```"
+
+
+def _table_of_run() -> str:
+    contests = real_models.stored_contests()
+
+    def speed_ups(way: str) -> str:
+        ratios = [fmean(x.seconds(way)) / fmean(x.seconds("auto")) for x in contests]
+        return f"{min(ratios):.1f} to {max(ratios):.1f}"
+
+    return (
+        f"`thinwire run` was {speed_ups('ddp')} times as fast as DDP, and "
+        f"**{speed_ups('alone')}** times as fast as one host.\n\n{real_models.overview(contests)}"
+    )
 
 
 def picture() -> str:
@@ -91,3 +113,4 @@ def _panel(left: int, command: str, setting: str, bars: list[Bar]) -> Iterator[s
 if __name__ == "__main__":
     (HOUSE / "README.md").write_text(readme_page(), "utf-8")
     (HOUSE / "docs/images/overview.svg").write_text(picture(), "utf-8")
+    (HOUSE / "docs/images/terminals.svg").write_text(terminals.picture(), "utf-8")

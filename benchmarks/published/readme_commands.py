@@ -1,11 +1,12 @@
 """Runs the README's commands as typed, and stores their seconds and last lines.
 
     sudo python benchmarks/published/readme_commands.py --bin WHEEL_ENV/bin     about 15 minutes
+    sudo python benchmarks/published/readme_commands.py --again examples/       about 2 minutes
 
 They run in a folder with examples/ and the files of `thinwire reproduce --examples`. A command that
-invites another PC runs on a host in a network namespace, and a second one joins at 100 Mbit/s. The
-README quotes the stored lines, and tests/test_readme.py holds its figures to them. Commands in
---out are not repeated.
+invites another PC runs on a host in a network namespace, and a second one joins at 100 Mbit/s. Its
+lines are stored too. tools/readme.py draws and quotes the stored lines in the README, and
+tests/test_readme.py holds its other figures to them. Commands in --out are not repeated.
 
 `make bench` leaves this script out: its runs are stored.
 """
@@ -33,33 +34,48 @@ from common.netns import Lab
 
 RESULTS = ROOT / "benchmarks/results/readme_commands.jsonl"
 LAST_LINES = 30
+INVITATION = re.compile(r"(?<=thinwire join )(tw\S{6})\S+")
+"""Only its beginning is stored."""
 
 
 def commands() -> list[str]:
-    """Those of the shell blocks, and those in the last column of a table."""
+    """Those of the shell blocks, and those in the last column of a table. `run` adds the joiner."""
     readme = (ROOT / "README.md").read_text("utf-8")
-    lines = re.findall(r"(?m)^(thinwire [a-z].*?)(?: +#.*)?$", readme)
+    lines = re.findall(r"(?m)^(thinwire (?!join)[a-z].*?)(?: +#.*)?$", readme)
     return lines + re.findall(r"(?m)^\|.* `((?:thinwire|python) .*)` \|$", readme)
 
 
 def run(command: str, folder: Path, env: dict[str, str]) -> Row:
     """Exits if the command fails."""
     words, log, began = shlex.split(command), folder.with_name("log"), time.monotonic()
-    with log.open("w") as output:
+    joiner_log = folder.with_name("joiner-log")
+    joiner: Row = {}
+    with log.open("w") as output, joiner_log.open("w") as joiner_output:
         options = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output, "env": env}
         if "--hosts" in words or (words[1] == "share" and "--devices" not in words):
             # Each host gets a core, as if it were a PC.
             cores = [["taskset", "-c", str(core)] for core in sorted(os.sched_getaffinity(0))]
             with Lab(2, "100mbit") as lab, tempfile.TemporaryDirectory() as other:
                 first = lab.start_on(0, [*cores[0], *words], cwd=folder, **options)
-                join = [*cores[-1], "thinwire", "join", invitation_in(log, first), "--yes"]
-                options |= {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
-                await_end([first, lab.start_on(1, join, cwd=other, **options)], log)
+                join = ["thinwire", "join", invitation_in(log, first), "--yes"]
+                options |= {"stdout": joiner_output, "stderr": joiner_output}
+                await_end([first, lab.start_on(1, [*cores[-1], *join], cwd=other, **options)], log)
+            joiner["joiner_command"] = INVITATION.sub(r"\1...", shlex.join(join))
+            joiner["joiner_lines"] = lines_of(joiner_log, Path(other))
         else:
             await_end([subprocess.Popen(words, cwd=folder, **options)], log)
-    lines = [line.rstrip() for line in log.read_text().replace(f"{folder}/", "").splitlines()]
-    last = [line for line in lines if line and "thinwire join" not in line][-LAST_LINES:]
-    return measured_code() | {"seconds": round(time.monotonic() - began), "lines": last}
+    seconds = round(time.monotonic() - began)
+    lines = lines_of(log, folder)
+    if not joiner:  # the picture of both terminals also needs their first lines
+        lines = lines[-LAST_LINES:]
+    return measured_code() | {"seconds": seconds, "lines": lines} | joiner
+
+
+def lines_of(log: Path, folder: Path) -> list[str]:
+    """With paths relative to the working folder or to the home folder."""
+    text = log.read_text().replace(f"{folder}/", "").replace(f"{Path.home()}/", "~/")
+    lines = [line.rstrip() for line in INVITATION.sub(r"\1...", text).splitlines()]
+    return [line for line in lines if line]
 
 
 def main() -> None:
@@ -68,15 +84,20 @@ def main() -> None:
     )
     parser.add_argument("--bin", type=Path, default=Path(sys.executable).parent, help="of thinwire")
     parser.add_argument("--out", type=Path, default=RESULTS, help="keeps the runs")
+    parser.add_argument("--again", metavar="TEXT", help="repeat only the commands that contain it")
     options = parser.parse_args()
     rows = StoredRows(options.out)
+    chosen = commands()
+    if options.again:
+        chosen = [command for command in chosen if options.again in command]
+        rows.discard(lambda settings: settings["command"] in chosen)
     path = f"{options.bin.absolute()}{os.pathsep}{os.environ['PATH']}"
     env = os.environ | {"PATH": path, "COLUMNS": "200"}
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name, "work")
         shutil.copytree(ROOT / "examples", folder / "examples")
         run("thinwire reproduce --examples", folder, env)
-        for command in commands():
+        for command in chosen:
             result = rows.get({"command": command}, functools.partial(run, command, folder, env))
             print(f"{result['seconds']:4} s  {command}", flush=True)
 
