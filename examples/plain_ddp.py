@@ -15,7 +15,7 @@ BATCH = 64
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--batches", type=int, default=1600, help="of all ranks together")
-parser.add_argument("--sleep", type=float, nargs="+", help="each rank's seconds in a batch")
+parser.add_argument("--sleep", type=float, nargs="+", help="each rank's seconds for 64 samples")
 args = parser.parse_args()
 
 dist.init_process_group("gloo")
@@ -43,7 +43,7 @@ for batch in loader:
     batch = batch.to(device)
     loss = nn.functional.cross_entropy(model(batch[:, :-1]), batch[:, -1])
     if args.sleep:  # so that the ranks of one laptop can stand for uneven machines
-        time.sleep(args.sleep[rank % len(args.sleep)])
+        time.sleep(args.sleep[rank % len(args.sleep)] * len(batch) / BATCH)
     optimizer.zero_grad()
     loss.backward()
     optimizer.step()

@@ -1,7 +1,7 @@
 """The README's figures are those of the stored runs. Its commands, and those of the tutorial on
 uneven machines, also run here on shortened trainings.
 
-tests/test_docs.py holds the README's generated tables and its picture to the stored runs.
+tests/test_docs.py holds the README's generated parts and its pictures to the stored runs.
 """
 
 import json
@@ -39,7 +39,7 @@ def typed(command: str) -> dict:
 
 def options(page: str, verb: str) -> list[list[str]]:
     """The words after `thinwire VERB`, for each such line in the page's shell blocks."""
-    blocks = "".join(re.findall(r"(?s)```sh\n(.*?)```", page))
+    blocks = "".join(re.findall(r"(?s)```sh\n(.*?)```", page)).replace("\\\n", "")
     lines = re.findall(rf"(?m)^thinwire {verb} (.*)", blocks)
     return [shlex.split(line, comments=True) for line in lines]
 
@@ -71,20 +71,17 @@ def test_a_system_s_figures_are_in_its_command_s_output(name, result, command):
     assert typed(command)["seconds"] < 90
 
 
-def test_the_entrances_output_is_that_of_stored_runs():
+def test_the_entrances_commands_have_stored_runs():
     for verb in ("share", "run"):
         for words in options(README, verb):
             assert typed(shlex.join(["thinwire", verb, *words]))["lines"]
-    assert typed("thinwire demo")["seconds"] < 180
-    outputs = [
-        typed("thinwire share examples/plain_loop.py")["lines"],
-        typed("thinwire run --hosts 2 examples/plain_ddp.py")["lines"],
-    ]
-    for shown, lines in zip(re.findall(r"(?s)```text\n(.*?)```", README), outputs, strict=True):
-        left = iter(lines)
-        for line in shown.splitlines():
-            pattern = ".*".join(map(re.escape, line.split("...")))
-            assert any(re.fullmatch(pattern, printed) for printed in left), line
+    demos = [row for row in stored("readme_commands") if " demo" in row["settings"]["command"]]
+    assert max(row["result"]["seconds"] for row in demos) < 180
+
+
+def test_no_code_block_scrolls_sideways():
+    blocks = "".join(re.findall(r"(?s)```\w+\n(.*?)```", README))
+    assert [line for line in blocks.splitlines() if len(line) > 90] == []
 
 
 def test_the_accuracy_on_skin_is_that_of_the_results():
@@ -130,10 +127,15 @@ def test_the_ddp_script_trains_on_two_hosts(first: Pc, tmp_path: Path):
 
 @pytest.mark.slow
 @pytest.mark.distributed
-def test_the_tutorial_s_reports_show_that_ashl_gives_the_fast_rank_more_steps(first: Pc):
-    ddp, ashl, _ = options(TUTORIAL, "run")
-    # Rank 1 is so much slower that no load on the machine evens the ranks out.
-    runs = [[*ddp, "--batches=12"], [*ashl, "--batches=60", "--sleep", "0", "0.4"]]
+def test_the_tutorial_s_runs_print_and_report_what_it_says(first: Pc):
+    ddp, auto, continuous, ashl, _ = options(TUTORIAL, "run")
+    # Rank 1 is so much slower that no load on the machine evens the ranks out, or makes the
+    # exchange seem slow.
+    runs = [
+        [*ddp, "--batches=12"],
+        [*auto, "--batches=28", "--sleep", "0.2", "0.6"],
+        [*ashl, "--batches=60", "--sleep", "0", "0.4"],
+    ]
     for words, shown in zip(runs, re.findall(r"(?s)```text\n(.*?)```", TUTORIAL), strict=True):
         first.start("run", *words).ends_with(0)
         for line in shown.splitlines():
@@ -143,7 +145,8 @@ def test_the_tutorial_s_reports_show_that_ashl_gives_the_fast_rank_more_steps(fi
     fast, slow = end.own_steps
     assert (end.steps, fast + slow) == (30, 60)
     assert fast > slow
-    first.start("report", *options(TUTORIAL, "report")[0]).ends_with(0, "by worker")
+    first.start("run", *continuous, "--batches=40").ends_with(0)
+    first.start("report", *options(TUTORIAL, "report")[0]).ends_with(0, "sent/step")
 
 
 @pytest.mark.slow
