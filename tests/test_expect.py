@@ -1,0 +1,96 @@
+"""The figures of docs/expect.md follow from the pages of results that it links to.
+
+Those pages are written from the stored runs, so this test fails when a new run changes a figure.
+"""
+
+import re
+from collections.abc import Iterable
+from pathlib import Path
+
+HOUSE = Path(__file__).parents[1]
+
+
+def section(page: str, heading: str = "") -> str:
+    """The page from that heading on."""
+    text = (HOUSE / page).read_text("utf-8")
+    return text[text.index(f"# {heading}") :]
+
+
+def first_table(page: str, heading: str = "") -> list[dict[str, str]]:
+    lines = re.search(r"(?m)(?:^\|.*\n)+", section(page, heading))[0].splitlines()
+    names, _, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in lines)
+    return [dict(zip(names, row, strict=True)) for row in rows]
+
+
+def number(cell: str) -> float:
+    """The first one, which is the median where a range follows."""
+    return float(re.search(r"-?[\d.]+", cell.replace("−", "-"))[0])
+
+
+def span(figures: Iterable[float], digits: int) -> str:
+    low, *_, high = sorted(figures)
+    return f"{low:.{digits}f} to {high:.{digits}f}"
+
+
+def claims_on_share() -> list[str]:
+    long = first_table("benchmarks/sharing/share.md", "Six programs")
+    scripts = section("benchmarks/sharing/share_scripts.md")
+    count, median = re.search(r"median speed-up of these (\d+) is (\d+\.\d+)", scripts).groups()
+    _, shared, ddp, _ = first_table("benchmarks/sharing/share.md", "LoRA")
+    assert number(ddp["speed-up"]) < 1
+    return [
+        f"{span((number(row['speed-up']) for row in long), 2)} times as fast",
+        f"{len(long)} public programs",
+        f"median speed-up is {median}",
+        f"{count} public scripts",
+        f"{number(shared['speed-up'])} times as fast, while DDP",
+        re.search(r"(\d+ of \d+) is the better estimate", scripts)[1] + " public scripts",
+    ]
+
+
+def claims_on_the_speed_of_run() -> list[str]:
+    tls = first_table("benchmarks/RESULTS.md", "TLS between hosts")[-1]
+    assert "1gbit" in tls["options"]
+    public = first_table("benchmarks/public_ddp/unequal_batches.md", "Results")
+
+    real_models = "benchmarks/finetuning/real_models.md"
+    link = next(row for row in first_table(real_models, "Method") if row[""] == "link")
+    equal, *uneven = (
+        f"{number(row['one host']) / number(row['`thinwire run`']):.1f}"
+        for row in first_table(real_models)
+    )
+    (speed_up,) = set(uneven)
+
+    seconds = {row["seconds"]: row for row in first_table("docs/guides/methods.md", "The time to")}
+    auto = seconds["`auto`"]
+    real = [column for column in list(auto)[1:] if "†" not in auto[column]]
+
+    def sooner_than(way: str, digits: int) -> str:
+        return span((number(seconds[way][x]) / number(auto[x]) for x in real), digits)
+
+    return [
+        f"At 1 Gbit/s, encryption made a step {number(tls['with over without'])} times",
+        f"{span((number(row['speed-up']) for row in public), 1)} times as fast as under torchrun",
+        f"{len(public)} public programs",
+        f"{span(map(number, list(link.values())[1:]), 0)} Mbit/s",
+        f"equal, it is {equal} times",
+        f"half the speed, it is {speed_up} times",
+        f"{sooner_than('DDP', 0)} times as soon as DDP",
+        f"{sooner_than('fastest host alone', 1)} times as soon as the fastest",
+    ]
+
+
+def claims_on_the_loss() -> list[str]:
+    page = "benchmarks/choosing/auto.md"
+    within = re.search(r"(\d+ of \d+) runs end within 2 %", section(page))[1]
+    assert "None ends higher without a warning" in section(page)
+    worst = max(number(loss) for row in first_table(page) for loss in row["loss, %"].split(","))
+    return [f"{within} simulated runs ended within 2 %", f"up to {worst:.0f} % higher"]
+
+
+def test_every_figure_of_the_page_is_that_of_the_results():
+    text = re.sub(r"\[(.*?)\]\(.*?\)", r"\1", section("docs/expect.md"))
+    for claim in [*claims_on_share(), *claims_on_the_speed_of_run(), *claims_on_the_loss()]:
+        assert claim in text
+        text = text.replace(claim, "", 1)
+    assert re.findall(r"(?<![\w-])\d.{0,30}", text) == [], "these figures have no source"
