@@ -267,7 +267,9 @@ def test_every_reproduction_has_a_verdict():
     assert re.findall(r"^\| \[?`([\w-]+)`", verdicts, flags=re.MULTILINE) == list(REPRODUCTIONS)
 
 
-@pytest.mark.parametrize("page", ["design.md", "internals/design_share.md"])
+@pytest.mark.parametrize(
+    "page", ["design.md", *(f"internals/{x}.md" for x in ("design_share", "checks", "choices"))]
+)
 def test_the_design_names_real_files(page: str):
     files = re.findall(r"`(\w+/[\w/]+\.py)`", (DOCS / page).read_text())
     assert files
@@ -300,6 +302,7 @@ def test_commands_on_the_pages_exist_and_every_one_is_shown():
         ("generate", "methods_page", "reference/methods.md"),
         ("readme", "readme_page", "../README.md"),
         ("readme", "picture", "images/overview.svg"),
+        ("terminals", "picture", "images/terminals.svg"),
         *(("references", f"{x}_page", f"reference/{x}.md") for x in REFERENCES),
         ("references", "torch_page", "internals/torch.md"),
         ("support", "support_page", "reference/support.md"),
