@@ -61,7 +61,7 @@ def run(command: str, folder: Path, env: dict[str, str]) -> Row:
                 options |= {"stdout": joiner_output, "stderr": joiner_output}
                 await_end([first, lab.start_on(1, [*cores[-1], *join], cwd=other, **options)], log)
             joiner["joiner_command"] = INVITATION.sub(r"\1...", shlex.join(join))
-            joiner["joiner_lines"] = lines_of(joiner_log, Path(other))
+            joiner["joiner_lines"] = lines_of(joiner_log, folder)
         else:
             await_end([subprocess.Popen(words, cwd=folder, **options)], log)
     seconds = round(time.monotonic() - began)
@@ -72,7 +72,7 @@ def run(command: str, folder: Path, env: dict[str, str]) -> Row:
 
 
 def lines_of(log: Path, folder: Path) -> list[str]:
-    """With paths relative to the working folder or to the home folder."""
+    """With paths relative to the first host's working folder or to the home folder."""
     text = log.read_text().replace(f"{folder}/", "").replace(f"{Path.home()}/", "~/")
     lines = [line.rstrip() for line in INVITATION.sub(r"\1...", text).splitlines()]
     return [line for line in lines if line]
