@@ -2,7 +2,7 @@
 
 That takes no import, only a command:
     thinwire share train.py                       a script for one GPU
-    thinwire run --hosts 2 --method ashl ddp.py   a script for several ranks
+    thinwire run --hosts 2 ddp.py                 a script for several ranks
 The library also offers the published methods to your own code.
 Decide (each result has .verdict, .to_frame() and .plot()):
     tw.plan(model="resnet50", nodes=4, link="1gbit")   predict the speed

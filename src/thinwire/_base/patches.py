@@ -63,6 +63,7 @@ _QUEUED = "to wait for the collectives of thinwire's backend too, once it stands
 _CHILDREN = "to notice child processes, until the method has begun"
 _BATCH = "to say which batch several visible GPUs would give"
 _ANSWERS = "to pass the user's answers on to local joiners, and to keep them out of the log"
+_TYPED = "to keep the user's answers out of the log"
 _STEP_WRITES = "to notice what a joiner's pass or an evaluation's step writes"
 _OWN_GPU = "to keep TrainingArguments from opening another rank's GPU"
 _JOINERS_FILE = "to fetch a file that a joiner has written"
@@ -273,6 +274,8 @@ register(
     "In the ranks of `thinwire run`",
     Row("warnings", "showwarning", "to show each of thinwire's own warnings once on a host"),
     Row("io.FileIO", "write", "to erase the live line before a print to the terminal"),
+    Row("builtins", "input", _TYPED, "skip"),
+    Row("getpass", "getpass", _TYPED, "skip"),
 )
 register(
     "Under `thinwire run --hosts`, where the run may go on without a joiner",

@@ -17,8 +17,8 @@ Train PyTorch models sooner on slow networks and uneven machines, without changi
 * A script for one GPU, to keep its training: `thinwire share --devices all train.py` \
 for more GPUs; `thinwire share train.py` and `thinwire join` for more PCs
 
-* A script for several ranks, to train by ASHL, gTop-k, LAGS, OD-SGD, SAPS or another method: \
-`thinwire run --hosts 2 --method ashl ddp.py`
+* A script for several ranks, on a slow link or uneven machines: \
+`thinwire run --hosts 2 ddp.py`; `--method` takes ASHL, gTop-k, LAGS, OD-SGD, SAPS or another method
 
 * A language model that fits on no machine: `thinwire run --hosts 2 --split train.py`
 

@@ -71,7 +71,7 @@ def run(
             metavar="auto|equal|A:B...",
             help="Each rank's share of a script's global batch: auto follows the measured speeds, "
             "3:1 fixes the shares, and equal is as under DDP. Default: auto with --hosts under the "
-            "methods auto, ashl and adsp, and otherwise equal.",
+            "methods auto, continuous, ashl and adsp, and otherwise equal.",
         ),
     ] = None,
     task: TaskOption = "digits",
