@@ -150,3 +150,12 @@ def test_a_host_that_begins_late_gets_no_larger_share_in_the_first_line():
     late = Counters(samples=30, elapsed=4.5, first_samples=10, first_elapsed=0.5)
     hosts = [Host(name, [own]) for name, own in zip("ab", since([early, late]), strict=True)]
     assert "b does 25 %" in progress_line(9, 0, 0.0, hosts, 1)
+
+
+def test_ddps_time_has_the_slow_ranks_share_the_exchanges_and_the_scripts_collectives():
+    hosts = [
+        Host("a", [Counters(samples=90, steps=9, elapsed=10, busy=10)]),
+        Host("b", [Counters(samples=30, steps=9, elapsed=10, busy=10)]),
+    ]
+    verdict = summarize(hosts, ddps_exchanges=40.0, scripts_waits=7.0).verdict
+    assert "DDP would take about 57 s or more" in verdict

@@ -192,6 +192,7 @@ def summarize(
     same_samples: bool | None = True,
     has_lost: bool = False,
     ddps_exchanges: float = 0.0,
+    scripts_waits: float = 0.0,
 ) -> Summary:
     """Whether the other hosts helped, and what they sent.
 
@@ -201,6 +202,7 @@ def summarize(
         same_samples: Whether one host would have trained on as many samples. None is unknown.
         has_lost: Whether a rank is lost. Its counters then lack its last seconds.
         ddps_exchanges: The seconds in which the link would carry all steps' gradients, if known.
+        scripts_waits: The latency of the script's own collectives, which DDP would have too.
     """
     ranks = [rank for host in hosts for rank in host.ranks]
     samples, seconds = sum(rank.samples for rank in ranks), max(rank.elapsed for rank in ranks)
@@ -242,8 +244,9 @@ def summarize(
         else:
             verdict += f"about {_duration(alone)} for the same samples, {gain:.2f}× as long{fits}."
     if ddps_exchanges:
-        ddps = _seconds_of_ddp(ranks, ddps_exchanges)
-        verdict += f" DDP would take about {_duration(ddps)} on this link."
+        # It lacks DDP's broadcasts of buffers, its further buckets, and the collectives' bytes.
+        ddps = _seconds_of_ddp(ranks, ddps_exchanges) + scripts_waits
+        verdict += f" DDP would take about {_duration(ddps)} or more on this link."
     if same_samples is None and gain >= _HELPS:
         details += " The hosts save time only if the script takes fewer steps than on one host."
     if gain < _HELPS and not has_lost:

@@ -153,6 +153,7 @@ class Progress:
         self.host_names: list[str] = []
         self.link_rate = 0.0
         self._latency = 0.0
+        self._num_collectives = 0  # of the script, since its first forward pass
         self._stolen = _stolen_by_coding(training)
         self._sent_before = 0
         self._planning = 0.0
@@ -207,6 +208,7 @@ class Progress:
         )
 
     def _on_collective(self, make_call: Callable[[Collective], Any], call: Collective) -> Any:
+        self._num_collectives += self._start is not None
         with self._comm.phase("wait"):
             return make_call(call)
 
@@ -371,7 +373,8 @@ class Progress:
         if self.link_rate:
             exchanges = 2 * (1 - 1 / len(hosts)) * gradient_bytes / self.link_rate
             exchanges += self._latency * sum(traffic.num_steps for traffic in self._traffic)
-        summary = summarize(hosts, is_split, same_samples, has_lost, exchanges)
+        scripts_waits = self._latency * self._num_collectives
+        summary = summarize(hosts, is_split, same_samples, has_lost, exchanges, scripts_waits)
         details = summary.details + ddps_bytes_words(self._counters, gradient_bytes)
         return replace(summary, details=details)
 
