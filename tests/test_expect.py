@@ -82,10 +82,14 @@ def claims_on_the_speed_of_run() -> list[str]:
 
 def claims_on_the_loss() -> list[str]:
     page = "benchmarks/choosing/auto.md"
-    within = re.search(r"(\d+ of \d+) runs end within 2 %", section(page))[1]
-    assert "None ends higher without a warning" in section(page)
-    worst = max(number(loss) for row in first_table(page) for loss in row["loss, %"].split(","))
-    return [f"{within} simulated runs ended within 2 %", f"up to {worst:.0f} % higher"]
+    rows = first_table(page)
+    higher = [row for row in rows if number(row["loss, %"]) > 2]
+    losses = sorted(number(row["loss, %"]) for row in higher)
+    return [
+        f"{len(rows) - len(higher)} of {len(rows)} simulated trainings ended within 2 %",
+        f"up to {losses[-2]:.0f} % higher, and one {losses[-1]:.0f} % higher",
+        f"warned of {sum(row['warns'] == 'yes' for row in higher)} of those {len(higher)}",
+    ]
 
 
 def test_every_figure_of_the_page_is_that_of_the_results():
