@@ -17,7 +17,7 @@ from thinwire.wire._channel import tune
 from thinwire.wire._encrypted import EncryptedSocket
 from thinwire.wire._generation import Card, Notes
 from thinwire.wire._place import is_encrypted, is_invited
-from thinwire.wire._relay import Request, call_relay, relay_address
+from thinwire.wire._relay import RELAY_ONLY, Request, call_relay, is_relay_only, relay_address
 from thinwire.wire.handshake import admit, prove
 from thinwire.wire.store import NO_WAY
 
@@ -267,6 +267,8 @@ class _Mesh:
     def _call_directly(self, contact: Contact) -> _Pair:
         if not self._may_relay(contact):
             return self._twice(partial(self._dial, _DIALLING, math.inf), contact)
+        if is_relay_only():
+            raise RendezvousError(f"{RELAY_ONLY} forbids a direct call to rank {contact.rank}")
         hosts = self._own.host, contact.host
         if hosts in _blocked:
             raise RendezvousError(_blocked[hosts])

@@ -31,6 +31,10 @@ from thinwire.wire.keys import Keys
 RELAY = "THINWIRE_RELAY"
 """The variable by which a launcher tells its ranks where they reach the first host."""
 
+RELAY_ONLY = "THINWIRE_RELAY_ONLY"
+"""If this variable is set, the ranks of different hosts never call each other. All that a joiner
+sends then takes the invitation's port, where `thinwire demo run` limits the rate."""
+
 GREETING = b"\x02thinwire relay\n"
 """Its first byte differs from that of an invitation's greeting."""
 
@@ -68,6 +72,11 @@ def relay_address() -> Address | None:
     """Where this rank reaches the relay; None outside `run --hosts`."""
     text = os.environ.get(RELAY)
     return Address.parse(text) if text else None
+
+
+def is_relay_only() -> bool:
+    """Whether this rank must use the relay even where a direct call would work."""
+    return bool(os.environ.get(RELAY_ONLY))
 
 
 def call_relay(
