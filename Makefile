@@ -45,7 +45,7 @@ UV_PIP = $(OTHER_VENV)/bin/uv pip install --python $(OTHER_VENV)/bin/python
 VERSION_TESTS ?= tests/test_docs.py tests/share tests/split tests/integrations tests/run/test_unedited.py \
 	-k "not test_docs or (commands_of_a_page and tutorials)"
 
-.PHONY: help install demo compare test test-all test-rest test-cuda test-share test-oldest test-old-share test-windows unit lint check format docs site figures bench clean
+.PHONY: help install demo demo-share compare test test-all test-rest test-cuda test-share test-oldest test-old-share test-windows unit lint check format docs site figures bench clean
 .DEFAULT_GOAL := help
 
 help: ## this list
@@ -53,7 +53,10 @@ help: ## this list
 
 install: $(RUNTIME) ## the library and .venv/bin/thinwire, without development tools
 
-demo: $(RUNTIME) ## train one script under python and under thinwire share, in under three minutes
+demo: $(RUNTIME) ## train a DDP script on a slow link and uneven hosts, in under three minutes
+	$(BIN)/thinwire demo run $(ARGS)
+
+demo-share: $(RUNTIME) ## train one script under python and under thinwire share, in under three minutes
 	$(BIN)/thinwire demo $(ARGS)
 
 compare: $(RUNTIME) ## compare training methods on a simulated cluster; ARGS="--cluster two-sites" changes it

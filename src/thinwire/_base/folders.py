@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import itertools
+from collections.abc import Mapping
 from pathlib import Path
 
 from thinwire.errors import InputError
@@ -35,6 +36,23 @@ def claim_folder(asked: Path | None, verb: str) -> Path:
         else:
             return base
     raise AssertionError
+
+
+def place_files(folder: Path, contents: Mapping[str, bytes]) -> None:
+    """Write these files into the folder of `--out`, but replace none that has other contents.
+
+    Raises:
+        InputError: The folder can't be written, or has another file of such a name.
+    """
+    try:
+        for name, content in contents.items():
+            if (folder / name).exists() and (folder / name).read_bytes() != content:
+                raise InputError(f"--out {folder} has another {name}; give a new folder")
+        folder.mkdir(parents=True, exist_ok=True)
+        for name, content in contents.items():
+            (folder / name).write_bytes(content)
+    except OSError as error:
+        raise InputError(f"--out {folder} can't be written: {error.strerror}") from None
 
 
 def refuse_used(folder: Path | None, hint: str = "") -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import subprocess
 import sys
 import time
@@ -16,11 +15,11 @@ import msgspec
 
 from thinwire._base.allocator import variables_to_keep_memory
 from thinwire._base.cores import num_cores
-from thinwire._base.folders import claim_folder
+from thinwire._base.folders import claim_folder, place_files
 from thinwire._base.system.processes import ProcessTree
 from thinwire._base.system.shell import command_line
 from thinwire._base.system.signals import describe_exit
-from thinwire.errors import InputError, ThinwireError
+from thinwire.errors import ThinwireError
 from thinwire.hosts._cards import Device, all_cards, unused_gpu_line
 from thinwire.units import format_time
 
@@ -109,6 +108,7 @@ class Demo:
                 "For your own script, put one of these in place of `python`:",
                 "  thinwire share --devices all train.py   with all GPUs of this PC",
                 "  thinwire share train.py                 and its `join` line on other PCs",
+                "`thinwire demo run` shows a DDP script on a slow link and uneven machines.",
             ]
         )
 
@@ -137,7 +137,7 @@ def run_demo(seconds: float, out: Path | None, say: Say) -> Demo:
         ThinwireError: A run has failed.
     """
     folder = claim_folder(out, "demo")
-    _copy_script(folder)
+    place_files(folder, {SCRIPT: Path(__file__).with_name("_demo_script.py").read_bytes()})
     setting = _choose_setting()
     say(setting.description)
     script = [SCRIPT, "--batch", str(setting.batch)]
@@ -155,18 +155,6 @@ def run_demo(seconds: float, out: Path | None, say: Say) -> Demo:
     demo = Demo(alone=alone, shared=shared, setting=setting.description, folder=folder)
     _write_report(demo)
     return demo
-
-
-def _copy_script(folder: Path) -> None:
-    source = Path(__file__).with_name("_demo_script.py")
-    target = folder / SCRIPT
-    try:
-        if target.exists() and target.read_bytes() != source.read_bytes():
-            raise InputError(f"--out {folder} has another {SCRIPT}; give a new folder")
-        folder.mkdir(parents=True, exist_ok=True)
-        shutil.copyfile(source, target)
-    except OSError as error:
-        raise InputError(f"--out {folder} can't be written: {error.strerror}") from None
 
 
 def _choose_setting() -> _Setting:

@@ -53,7 +53,8 @@ def _app_with_share() -> typer.Typer:
         pretty_exceptions_enable=False,
         context_settings={"help_option_names": ["-h", "--help"]},
         help=ADVICE,
-        epilog="To look around, run `thinwire demo`: it needs no network, no GPU and no data. "
+        epilog="To look around, run `thinwire demo run` or `thinwire demo`: they need no network, "
+        "no GPU and no data. "
         "No real GPU has run thinwire, so check yours with `thinwire doctor --share`. "
         "Paths that begin with docs/, examples/ or benchmarks/ are in thinwire's repository, which "
         "pip doesn't install.",
@@ -77,14 +78,14 @@ def _whole_app() -> typer.Typer:
         serving,
         skin,
     )
-    from thinwire.cli._sharing import demo, pairs
+    from thinwire.cli._sharing import add_demos_to, pairs
     from thinwire.cli.comparing import CompareCommand, compare
     from thinwire.cli.plan import plan
     from thinwire.cli.running import launch, run
     from thinwire.cli.simulating import SimulateCommand, simulate
 
     app = _app_with_share()
-    app.command()(demo)
+    add_demos_to(app)
     app.command()(pairs)
     app.command(cls=CompareCommand)(compare)
     app.command()(plan)

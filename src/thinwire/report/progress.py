@@ -54,6 +54,7 @@ class RunView:
         steps: of the whole run; None where nobody knows.
         step_samples: training samples of one step; 0 where nobody knows.
         whose: "" if those are the samples of all ranks, else whose they are.
+        waiting: The text before the training begins.
         console: where to show; None is the error stream.
         interval: seconds between plain lines.
         clock: real seconds; replaced in tests.
@@ -69,6 +70,7 @@ class RunView:
         step_samples: int,
         *,
         whose: str = "",
+        waiting: str = "connecting",
         console: Console | None = None,
         interval: float = 3.0,
         clock: Callable[[], float] = time.monotonic,
@@ -79,7 +81,7 @@ class RunView:
         self._whose = f" ({whose})" if whose else ""
         self._screen = Screen(console, interval, clock)
         self._clock = clock
-        self._gathered = ""
+        self._gathered = waiting
         self._look: Callable[[], Progress] | None = None
         self._seen: deque[_Reading] = deque()
         self._loss = math.nan
@@ -185,7 +187,7 @@ class RunView:
     def text(self) -> str:
         """Everything in one line."""
         if not self._seen:
-            return self._gathered or "connecting"
+            return self._gathered
         of = "" if self._steps is None else f" of {self._steps}"
         told = [f"{self._label}: step {self.step}{of}"]
         if not math.isnan(self._loss):

@@ -36,6 +36,12 @@ _TOO_LONG = (
 )
 
 
+def shipped_text() -> str:
+    """The speeches of Shakespeare's plays that come with thinwire, 1.1 MB."""
+    packed = resources.files("thinwire.tasks").joinpath("shakespeare.txt.xz").read_bytes()
+    return lzma.decompress(packed).decode()
+
+
 @dataclass(frozen=True, kw_only=True)
 class AbstractText(Task):
     """A sample is `context` tokens, each with the next one as its target.
@@ -144,8 +150,7 @@ class AbstractText(Task):
     def _text(self) -> str:
         if self.data is not None:
             return read_text(self.data, remedy=_TOO_LONG)
-        packed = resources.files("thinwire.tasks").joinpath("shakespeare.txt.xz").read_bytes()
-        return lzma.decompress(packed).decode()
+        return shipped_text()
 
     @cached_property
     def _splits(self) -> tuple[Split, Split]:

@@ -1,0 +1,63 @@
+"""Makes a process slower, by having the system stop it for a part of every moment."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Iterator
+
+import psutil
+
+_TURN = 0.005
+"""Seconds for which the process runs at a time. A step must hold several turns, or the stops would
+make some steps much slower and leave others out."""
+
+_SEARCH = 0.1
+"""Seconds between two looks for a process that hasn't started yet."""
+
+
+@contextlib.contextmanager
+def slowed(launcher: int, word: str, speed: float) -> Iterator[None]:
+    """Within, the launcher's descendants whose commands have this word run only part of the time.
+
+    Args:
+        launcher: A process id.
+        word: An argument of the commands, such as the script's name.
+        speed: The fraction of the time in which they may run, above 0 and at most 1.
+    """
+    is_over = threading.Event()
+
+    def slow_down() -> None:
+        while not is_over.wait(_SEARCH):
+            with contextlib.suppress(psutil.Error):  # one has ended, and a restart brings others
+                children = psutil.Process(launcher).children(recursive=True)
+                processes = [child for child in children if word in _command_of(child)]
+                while processes and not is_over.is_set():
+                    _take_turn(processes, speed)
+
+    thread = threading.Thread(target=slow_down, daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        is_over.set()
+        thread.join()
+
+
+def _command_of(process: psutil.Process) -> list[str]:
+    try:
+        return process.cmdline()
+    except psutil.Error:
+        return []
+
+
+def _take_turn(processes: list[psutil.Process], speed: float) -> None:
+    began = time.monotonic()
+    time.sleep(_TURN)
+    with contextlib.ExitStack() as stack:
+        for process in processes:
+            process.suspend()
+            stack.callback(process.resume)
+        # On a busy PC the turn lasts longer than was asked for, and so must the stop.
+        time.sleep((time.monotonic() - began) * (1 / speed - 1))
