@@ -305,6 +305,7 @@ def test_a_joiner_that_fails_says_why_and_the_training_goes_on(pc):
 def test_the_demo_trains_twice_to_one_loss_and_writes_both_curves(pc):
     a = pc("a", torch=True).start("demo", "--seconds", "0.1", "--out", "demo", env={CUDA: ""})
     a.ends_with(0, "thinwire share --devices all train.py")
+    assert "`thinwire demo run` shows" in a.output
     alone, shared = (
         json.loads((a.folder / f"demo/{name}-losses.json").read_text())
         for name in ("python", "share")

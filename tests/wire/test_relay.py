@@ -110,6 +110,13 @@ def test_only_ranks_without_a_direct_call_in_either_direction_are_relayed(first,
     assert first.joined == {(0, 2), (0, 3), (2, 3)}
 
 
+def test_ranks_that_could_call_each_other_are_relayed_on_request(first, monkeypatch):
+    monkeypatch.setenv("THINWIRE_RELAY_ONLY", "1")
+    with connected(2, unreachable=[]) as ranks:
+        assert_all_pairs_hear_each_other(ranks)
+    assert first.joined == {(0, 1)}
+
+
 @pytest.mark.parametrize("tls", ["1", ""])
 def test_a_port_that_accepts_and_says_nothing_leads_to_the_relay(first, monkeypatch, tls):
     monkeypatch.setenv("THINWIRE_TLS", tls)
