@@ -88,6 +88,7 @@ RESERVED = {
         "run/_unedited/_imposed.py",
         "run/_unedited/rank.py",
         "reproduce/_examples/train.py",  # a user's script, which the package only copies
+        "api/_demo_run/script.py",  # a user's script too
     ),
     "greenlet": ("_base/fibers.py",),
 }

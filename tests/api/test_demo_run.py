@@ -89,13 +89,18 @@ def test_ddp_is_extrapolated_without_its_slow_start_and_says_so(demo):
     assert demo.ddp.end == Point(30, 35, 2.0)
     assert "35.0 s         2.0000  extrapolated; the loss is one host's" in demo.summary
     finished = replace(demo, ddp=row("DDP", 15, 25, 35))
-    assert "extrapolated" not in finished.summary
+    assert "extrapolated;" not in finished.summary
+    assert "was stopped" not in finished.summary
 
 
 @pytest.mark.parametrize(
     ("seconds", "loss", "words"),
     [
-        (5, 2.02, "7.0× as fast as DDP, and 1.2× as fast as one host. Its held-out loss is 1.0 % a"),
+        (
+            5,
+            2.02,
+            "7.0× as fast as DDP, and 1.2× as fast as one host. Its held-out loss is 1.0 % a",
+        ),
         (6, 1.98, "about as fast as one host. Its held-out loss is 1.0 % below"),
         (12, 2.0, "2.0× as slow as one host"),
     ],

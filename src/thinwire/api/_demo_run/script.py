@@ -122,7 +122,7 @@ def main() -> None:
     for epoch in range(args.stop_after or args.epochs):
         passages.epoch = epoch
         sampler.set_epoch(epoch)
-        for step, batch in enumerate(loader, 1):
+        for number, batch in enumerate(loader, 1):
             optimizer.zero_grad()
             loss = model(batch)
             loss.backward()
@@ -131,7 +131,7 @@ def main() -> None:
             schedule.step()
             steps.append({"time": time.monotonic() - began, "loss": loss.item()})
             if RANK == 0:
-                print(f"epoch {epoch}, step {step}: loss {loss.item():.3f}")
+                print(f"epoch {epoch}, step {number}: loss {loss.item():.3f}")
         test_loss = evaluate(model, held_out)
         steps_done = (epoch + 1) * args.epoch_steps
         evaluations.append(
