@@ -84,7 +84,7 @@ class EditWatch:
         # A weight that began at zero may still be so here, while another rank has trained it.
         self._was_pruning = True
 
-    def find_edit(self, comm: Comm, params_P: torch.Tensor, usual_steps: int) -> Edit:
+    def find_edit(self, comm: Comm, params_P: torch.Tensor, usual_steps: float) -> Edit:
         """What the script has done before the step that the optimizer has just taken.
 
         Args:

@@ -309,7 +309,7 @@ class Fragment:
         """
         correction = weights_P[self.part].to(self._theta.dtype, copy=True)
         with self._lock:
-            self._theta.copy_(*_beside(self._theta, [correction]))
+            self._theta.copy_(_beside(self._theta, [correction])[0])
             if own_P is not None:
                 correction.sub_(own_P[self.part])
             (self._correction,) = _beside(self._theta, [correction])

@@ -23,7 +23,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import torch
 
@@ -105,7 +105,8 @@ class _News(NamedTuple):
     def of(numbers: Sequence[float]) -> _News:
         """The message that has this packet."""
         own = len(_News._fields) - 1
-        return _News(*numbers[:own])._replace(reading=Reading(*numbers[own:]))
+        fields: list[Any] = [*numbers[:own]]
+        return _News(*fields)._replace(reading=Reading(*numbers[own:]))
 
 
 class _Settled(NamedTuple):
