@@ -96,11 +96,13 @@ def order(name: str) -> tuple[int, str]:
     return (1 if name[:1].isupper() else 2), name
 
 
-def imported(*folders: Path) -> list[str]:
+def imported(*folders: Path, skipping: str | tuple[()] = ()) -> list[str]:
     """Distributions that the files of these folders import, at top level or in functions."""
     found: dict[str, None] = {}
     for folder in folders:
         for path in folder.rglob("*.py"):
+            if path.name.startswith(skipping):
+                continue
             for node in ast.walk(parsed(path)):
                 names = [a.name for a in node.names] if isinstance(node, ast.Import) else []
                 if isinstance(node, ast.ImportFrom) and not node.level:
@@ -244,7 +246,8 @@ def test_tests_and_benchmarks_need_no_more_than_the_installed_extras():
     folders = [HOUSE / name for name in ("tests", "benchmarks", "tools", "examples")]
     own = [path.stem for folder in folders for path in folder.rglob("*.py")]
     own += [path.parent.name for path in HOUSE.glob("benchmarks/*/*.py")]
-    extra = set(imported(*folders)) - set(allowed) - set(own)
+    # Such a file runs only inside its public program, whose packages the benchmark's user brings.
+    extra = set(imported(*folders, skipping="_shim_for_")) - set(allowed) - set(own)
     assert sorted(extra) == []
 
 

@@ -29,6 +29,7 @@ from thinwire.loop.base import _links
 from thinwire.loop.core._refuse import why_not_in_loops
 from thinwire.loop.core._timing import StepTimer
 from thinwire.methods import METHODS, load_method
+from thinwire.methods._stream import Stream
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("on_hosts")]
 
@@ -305,6 +306,9 @@ def test_auto_chooses_by_the_link_and_resumes_with_its_choice(
 ):
     monkeypatch.setitem(globals(), "SAVED_AT", 9)  # after the choice
     fix_times(monkeypatch, exchange)
+    # Each step waits for its average. On a busy machine, ten steps may else pass within one round.
+    wait = Stream._wait_until_within
+    monkeypatch.setattr(Stream, "_wait_until_within", lambda stream, _: wait(stream, 1))
     whole = weights(FRAMEWORKS[framework]("auto", f"{tmp_path}/run", False)[0])
     assert all_gathered(whole) == [whole] * 2
     assert (whole == plain_loop("ssgd")) == (not exchange)

@@ -69,8 +69,8 @@ def with_a_task(rank: int, size: int) -> tuple[dict[str, float], float]:
             comm.wait(1 - rank, "x")
 
     with connect(deadline=20) as comm:
-        comm.meter.phases.restart()
         began = time.perf_counter()
+        comm.meter.phases.restart()
         task = comm.start(beside, "t")
         with comm.phase("select"):
             task.wait()
