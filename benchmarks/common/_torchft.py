@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import datetime
 import importlib
 import os
 from collections.abc import Iterator, Sequence
@@ -15,6 +16,8 @@ from torch import nn
 EVERY = 30
 OUTER_LR = 1.0
 OUTER_MOMENTUM = 0.5
+PATIENCE = datetime.timedelta(minutes=10)
+"""A large fragment on a slow link takes longer than torchft's default of one minute."""
 
 
 @contextlib.contextmanager
@@ -40,7 +43,9 @@ def with_torchft(
         dist.barrier()
         store = dist.TCPStore(own, 0, is_master=True, wait_for_workers=False)
         manager = torchft.Manager(
-            pg=torchft.ProcessGroupGloo(),
+            pg=torchft.ProcessGroupGloo(PATIENCE),
+            timeout=PATIENCE,
+            quorum_timeout=PATIENCE,
             load_state_dict=model.load_state_dict,
             state_dict=model.state_dict,
             min_replica_size=size,

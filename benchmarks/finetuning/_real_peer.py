@@ -21,7 +21,8 @@ from common._torchft import fragments_of, with_torchft
 
 FRAGMENTS = 4
 DELAY = 4
-"""Steps until a fragment is merged, which is twice what it needs to arrive."""
+"""Steps until a fragment of LoRA is merged, which is twice what it needs to arrive. A fragment of
+the whole model needs all the steps that torchft allows, which end when the next one leaves."""
 
 
 class StreamingDiLoCo(TrainerCallback):
@@ -33,13 +34,14 @@ class StreamingDiLoCo(TrainerCallback):
     def on_train_begin(self, args: Any, *_: Any, **__: Any) -> None:
         trainer = self._trainer
         self._running.enter_context(trainer.model_wrapped.no_sync())
+        delay = self._period // FRAGMENTS - 1 if "--full" in sys.argv else DELAY
         diloco = with_torchft(
             trainer.model,
             trainer.optimizer.optimizer,
             args.seed,
             fragments=fragments_of(trainer.model, FRAGMENTS),
             sync_every=self._period,
-            fragment_sync_delay=DELAY,
+            fragment_sync_delay=delay,
             fragment_update_alpha=0.5,
             use_bucketization=True,
         )

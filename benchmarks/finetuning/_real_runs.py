@@ -1,4 +1,4 @@
-"""The single runs of real_models.py: a script on two hosts of one core each, in five ways."""
+"""The single runs of real_models.py: a script on two hosts of one core each, in six ways."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from common._code import measured_code
+from common._code import ROOT, compile_kernels, measured_code, released_source
 from common._hosts import await_end, await_idle_cores, invitation_in
 from common._quota import at_half_speed
 from common._stored_rows import Row
@@ -24,14 +24,16 @@ from thinwire._base.allocator import variables_to_keep_memory
 
 HERE = Path(__file__).resolve().parent
 QUIET = {"HF_HUB_DISABLE_TELEMETRY": "1", "TORCHFT_USE_OTEL": "false"}
+SCRIPTS = {"lora": "_real_gpt2.py", "full": "_real_gpt2.py", "resnet": "_real_resnet.py"}
 
 
 class Run(NamedTuple):
     """One training.
 
     Args:
-        model: "lora" or "resnet".
-        way: "auto", "ddp", "torchft", "alone", or "apart" for two hosts that exchange nothing.
+        model: "lora", "full" or "resnet".
+        way: "auto", "before" for the `auto` of 0.10.0, "ddp", "torchft", "alone", or "apart" for
+            two hosts that exchange nothing.
         steps: of each rank under DDP.
         batch: of each rank.
         seed: of the first weights and of the data's order.
@@ -53,10 +55,16 @@ class Run(NamedTuple):
     held_out: int = 0
     period: int = 0
 
+    @property
+    def has_thinwire(self) -> bool:
+        return self.way in ("auto", "before")
+
 
 def make(run: Run, data: Path, log: Path) -> Row:
-    """Train on idle cores. The output goes to `log`."""
+    """Train on idle cores. The output goes to `log`, in a folder for this benchmark's files."""
     code = measured_code()
+    source = released_source(log.parent) if run.way == "before" else ROOT / "src"
+    compile_kernels(source)
     await_idle_cores()
     hosts = 1 if run.way == "alone" else 2
     with (
@@ -70,17 +78,20 @@ def make(run: Run, data: Path, log: Path) -> Row:
         for host in range(hosts):
             home = folder / f"host{host}"
             home.mkdir()
-            if host and run.way == "auto":
+            if host and run.has_thinwire:
                 words = ["-m", "thinwire", "join", invitation_in(log, started[0]), "--yes"]
             else:
-                shutil.copy(HERE / f"_real_{run.model}.py", home / "train.py")
+                shutil.copy(HERE / SCRIPTS[run.model], home / "train.py")
                 words = _command(run, data, home if run.way == "apart" else folder)
             core = sorted(os.sched_getaffinity(0))[host]
             command = ["taskset", "-c", str(core), sys.executable, *words]
-            output = second_output if host and run.way == "auto" else first_output
+            output = second_output if host and run.has_thinwire else first_output
             streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
             # The results keep all of thinwire's lines, with the settings that `auto` chose.
-            env = _environment(run, host, lab) | {"THINWIRE_VERBOSE": "1"}
+            env = _environment(run, host, lab) | {
+                "THINWIRE_VERBOSE": "1",
+                "PYTHONPATH": str(source),
+            }
             started.append(lab.start_on(host, command, cwd=home, env=env, **streams))
         if run.uneven:  # from here on, so that the hosts begin together
             while "training begins" not in log.read_text() and started[0].poll() is None:
@@ -98,9 +109,11 @@ def make(run: Run, data: Path, log: Path) -> Row:
 def _command(run: Run, data: Path, out: Path) -> list[str]:
     script = ["train.py", str(data.resolve()), f"--held-out={run.held_out}"]
     script += flags_of(out=out, steps=run.steps, batch=run.batch, seed=run.seed)
-    if run.way == "auto":
+    if run.model == "full":
+        script.append("--full")
+    if run.has_thinwire:
         return ["-m", "thinwire", "run", "--hosts", "2", *script]
-    if run.model == "lora" and run.way in ("ddp", "torchft"):
+    if run.model != "resnet" and run.way in ("ddp", "torchft"):
         return [str(HERE / "_real_peer.py"), str(run.period), *script]
     return script
 

@@ -9,7 +9,13 @@ from typing import NamedTuple
 from common._stored_rows import Row
 from common._tables import markdown
 
-WAYS = {"alone": "one host", "ddp": "DDP", "torchft": "torchft", "auto": "`thinwire run`"}
+WAYS = {
+    "alone": "one host",
+    "ddp": "DDP",
+    "torchft": "torchft",
+    "before": "release 0.10.0",
+    "auto": "`thinwire run`",
+}
 
 
 class Contest(NamedTuple):
@@ -33,9 +39,14 @@ class Contest(NamedTuple):
     def speed_ups(self, way: str, over: str = "alone") -> list[float]:
         return [seed[over]["seconds"] / seed[way]["seconds"] for seed in self.seeds]
 
+    def at_equal_loss(self, way: str) -> list[float]:
+        """The speed-ups over one host that trains only as long as it needs for the way's loss."""
+        return [seed[way]["seconds_alone"] / seed[way]["seconds"] for seed in self.seeds]
+
     def above_ddp(self, way: str) -> list[float]:
-        """The held-out loss, in percent."""
-        return [100 * (seed[way]["loss"] / seed["ddp"]["loss"] - 1) for seed in self.seeds]
+        """The held-out loss, in percent. One host trains DDP's model, and stands in for it."""
+        exact = "ddp" if "ddp" in self.ways else "alone"
+        return [100 * (seed[way]["loss"] / seed[exact]["loss"] - 1) for seed in self.seeds]
 
     def of_joint_speed(self, way: str, steady: bool) -> list[float]:
         """In percent, for the steps in the middle of the training or else for all of it."""
@@ -48,14 +59,15 @@ class Contest(NamedTuple):
 
 
 def overview(contests: Sequence[Contest]) -> str:
-    """The mean seconds of each way, with the soonest in bold, and the default's loss."""
-    rows = []
+    """The mean seconds of each way, with the soonest in bold, and what the default gains."""
+    rows, ways = [], {way: name for way, name in WAYS.items() if way != "before"}
     for contest in contests:
-        seconds = {way: round(fmean(contest.seconds(way))) for way in contest.ways}
-        row = {"seconds": contest.title} | dict.fromkeys(WAYS.values(), "")
+        seconds = {x: round(fmean(contest.seconds(x))) for x in ways if x in contest.ways}
+        row = {"seconds": contest.title} | dict.fromkeys(ways.values(), "")
         for way, took in seconds.items():
             row[WAYS[way]] = f"**{took:,}**" if took == min(seconds.values()) else f"{took:,}"
-        rows.append(row | {"its loss beside DDP's": f"{fmean(contest.above_ddp('auto')):+.1f} %"})
+        row["its loss beside DDP's"] = f"{fmean(contest.above_ddp('auto')):+.1f} %"
+        rows.append(row | {"its speed-up": f"{fmean(contest.at_equal_loss('auto')):.2f}"})
     return markdown(rows)
 
 
@@ -69,6 +81,20 @@ def details(contests: Sequence[Contest]) -> str:
     return "\n\n".join([*parts, f"The code is that of {' and '.join(sorted(commits.values()))}."])
 
 
+def spread(seeds: Sequence[int], runs: Sequence[Row]) -> str:
+    """The losses and accuracies of runs that differ only in their seed."""
+    return markdown(
+        [
+            {
+                "seed": str(seed),
+                "held-out loss": f"{run['loss']:.3f}",
+                "accuracy, %": f"{100 * run['accuracy']:.1f}",
+            }
+            for seed, run in zip(seeds, runs, strict=True)
+        ]
+    )
+
+
 def _row(contest: Contest, way: str) -> dict[str, str]:
     def cell(figures: Sequence[float], form: str) -> str:
         return ", ".join(format(figure, form) for figure in figures)
@@ -78,6 +104,7 @@ def _row(contest: Contest, way: str) -> dict[str, str]:
         "way": WAYS[way],
         "seconds": cell(contest.seconds(way), ".1f"),
         "speed-up": cell(contest.speed_ups(way), ".2f"),
+        "at equal loss": cell(contest.at_equal_loss(way), ".2f"),
         "steady steps, % of the joint speed": cell(contest.of_joint_speed(way, True), ".0f"),
         "the whole training, %": cell(contest.of_joint_speed(way, False), ".0f"),
         "held-out loss": cell([run["loss"] for run in runs], ".3f"),

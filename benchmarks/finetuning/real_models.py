@@ -1,12 +1,13 @@
 """`thinwire run` with its defaults on real models: two hosts, a slow link, and no sleeps.
 
     pip install torchft==0.2.0 opentelemetry-sdk==1.39.0
-    sudo python benchmarks/finetuning/real_models.py --text TEXT --cifar PLACE      about an hour
+    sudo python benchmarks/finetuning/real_models.py --text TEXT --cifar PLACE      90 minutes
     python benchmarks/finetuning/real_models.py                     only writes the tables
 
-An unedited script trains LoRA on distilgpt2, and another one ResNet-18 on CIFAR-10. They run on
-the faster host alone, under DDP, under `thinwire run --hosts 2`, and LoRA also under torchft's
-streaming DiLoCo. Runs in --out are not repeated. real_models.md has the method and the results.
+An unedited script fine-tunes distilgpt2, with LoRA or whole, and another one trains ResNet-18 on
+CIFAR-10. They run on the faster host alone, under `thinwire run --hosts 2`, and under its peers:
+DDP, torchft's streaming DiLoCo and release 0.10.0. Runs in --out are not repeated. real_models.md
+has the method and the results.
 
 `make bench` leaves this script out: it needs arguments.
 """
@@ -14,6 +15,7 @@ streaming DiLoCo. Runs in --out are not repeated. real_models.md has the method 
 from __future__ import annotations
 
 import argparse
+import math
 import re
 import sys
 import tempfile
@@ -26,7 +28,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from common._stored_rows import Row, StoredRows
 from common.netns import why_not
 from finetuning._real_runs import Run, make
-from finetuning._real_tables import Contest, details, overview
+from finetuning._real_tables import Contest, details, overview, spread
 from finetuning.finetune import FAST
 
 RESULTS = Path(__file__).resolve().parents[1] / "results/real_models.jsonl"
@@ -34,6 +36,10 @@ PAGE = Path(__file__).resolve().with_name("real_models.md")
 PLACE = re.compile(r"(?s)(?<=<!-- written by real_models.py -->\n).*?(?=<!-- end -->)")
 PERIODS = (100, 40, 20)
 """Steps of torchft's rounds. It gets the first that ends within 1 % of DDP's loss on seed 0."""
+
+LENGTHS = (0.75, 0.5, 0.25)
+"""Of one host's shorter trainings, each with its own schedule, as parts of the whole one."""
+SPREAD_SEEDS = (1, 2, 3)
 
 Get = Callable[[Run], Row]
 
@@ -55,6 +61,13 @@ LORA = Training(
     unevens=(False, True),
     seeds=(1, 2),
     few_steps=24,
+)
+FULL = Training(
+    "All of distilgpt2",
+    Run("full", "", steps=100, batch=4, seed=0, link="20mbit", delay=0.05, held_out=128),
+    unevens=(False,),
+    seeds=(1,),
+    few_steps=10,
 )
 RESNET = Training(
     "ResNet-18",
@@ -80,6 +93,20 @@ def torchfts_period(get: Get) -> int:
     return period
 
 
+def seconds_to(loss: float, alone: Run, get: Get) -> float:
+    """How long one host trains for this loss. One below its whole training's earns nothing."""
+    longer = get(alone)
+    if loss <= longer["loss"]:
+        return longer["seconds"]
+    for length in LENGTHS:
+        shorter = get(alone._replace(steps=round(length * alone.steps)))
+        if loss <= shorter["loss"]:
+            part = (loss - longer["loss"]) / (shorter["loss"] - longer["loss"])
+            return longer["seconds"] + part * (shorter["seconds"] - longer["seconds"])
+        longer = shorter
+    return math.nan
+
+
 def contest(training: Training, seed: int, uneven: bool, get: Get) -> dict[str, Row]:
     """By way, the results on one pair of hosts. The ways follow each other, since cores drift."""
     run = training.whole._replace(seed=seed, uneven=uneven)
@@ -88,11 +115,20 @@ def contest(training: Training, seed: int, uneven: bool, get: Get) -> dict[str, 
     found["auto"] = get(run._replace(way="auto"))
     if training is LORA:
         found["torchft"] = get(run._replace(way="torchft", period=torchfts_period(get)))
-    # DDP's steps are all alike, so a few of them give its time.
-    timed, whole = get(short._replace(way="ddp")), get(on_a_fast_link(run._replace(way="ddp")))
-    seconds = sum(whole["samples"]) / sum(timed["speeds"])
-    found["ddp"] = whole | {"seconds": seconds, "speeds": timed["speeds"]}
-    found["alone"] = get(on_a_fast_link(run._replace(way="alone", batch=2 * run.batch)))
+    if training is FULL:
+        found["before"] = get(run._replace(way="before"))
+        # The link is busy for most of one round. With more rounds, torchft would wait for it.
+        found["torchft"] = get(run._replace(way="torchft", period=run.steps))
+    else:
+        # DDP's steps are all alike, so a few of them give its time.
+        timed, whole = get(short._replace(way="ddp")), get(on_a_fast_link(run._replace(way="ddp")))
+        seconds = sum(whole["samples"]) / sum(timed["speeds"])
+        found["ddp"] = whole | {"seconds": seconds, "speeds": timed["speeds"]}
+    alone = on_a_fast_link(run._replace(way="alone", batch=2 * run.batch))
+    found["alone"] = get(alone)
+    for way, result in found.items():
+        if "loss" in result:
+            found[way] = result | {"seconds_alone": seconds_to(result["loss"], alone, get)}
     return found
 
 
@@ -106,21 +142,33 @@ def contests(training: Training, get: Get) -> list[Contest]:
     return [Contest(f"{training.title}, {hosts[uneven]}", each) for uneven, each in found.items()]
 
 
-def stored_contests(file: Path = RESULTS) -> list[Contest]:
-    """Those of both trainings. Exits if a run is missing."""
+def spread_of_ddp(get: Get) -> list[Row]:
+    """ResNet-18 under DDP, with each of `SPREAD_SEEDS`."""
+    run = on_a_fast_link(RESNET.whole._replace(way="ddp"))
+    return [get(run._replace(seed=seed)) for seed in SPREAD_SEEDS]
+
+
+def stored_in(file: Path) -> Get:
+    """Exits if a run is missing."""
 
     def get(run: Run) -> Row:
         result = StoredRows(file).find(run._asdict())
         return result or sys.exit(f"the tables also need {run}: give --text and --cifar")
 
-    return [*contests(LORA, get), *contests(RESNET, get)]
+    return get
+
+
+def stored_contests(file: Path = RESULTS) -> list[Contest]:
+    """Those of all trainings."""
+    return [x for training in (LORA, FULL, RESNET) for x in contests(training, stored_in(file))]
 
 
 def page(file: Path = RESULTS) -> str:
     """The text that real_models.md should have."""
     found = stored_contests(file)
-    before, between, after = PLACE.split(PAGE.read_text("utf-8"))
-    return f"{before}\n{overview(found)}\n\n{between}\n{details(found)}\n\n{after}"
+    tables = overview(found), details(found), spread(SPREAD_SEEDS, spread_of_ddp(stored_in(file)))
+    *texts, last = PLACE.split(PAGE.read_text("utf-8"))
+    return "".join(f"{x}\n{table}\n\n" for x, table in zip(texts, tables, strict=True)) + last
 
 
 def save_images(place: Path, file: Path) -> None:
@@ -137,7 +185,8 @@ def measure(options: argparse.Namespace, folder: Path) -> None:
     """Make the runs that --out lacks, for the data that are given."""
     if reason := why_not():
         sys.exit(reason)
-    rows, data = StoredRows(options.out), {"lora": options.text, "resnet": folder / "images.pt"}
+    rows = StoredRows(options.out)
+    data = {"lora": options.text, "full": options.text, "resnet": folder / "images.pt"}
 
     def train(run: Run) -> Row:
         result = make(run, data[run.model], folder / "log")
@@ -153,17 +202,19 @@ def measure(options: argparse.Namespace, folder: Path) -> None:
         for kind in (AutoTokenizer, AutoModelForCausalLM):  # the hosts reach no hub
             kind.from_pretrained("distilbert/distilgpt2")
         torchfts_period(get)
+        contests(FULL, get)
         contests(LORA, get)
     if options.cifar:
         save_images(options.cifar, data["resnet"])
         contests(RESNET, get)
+        spread_of_ddp(get)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    parser.add_argument("--text", type=Path, help="trains LoRA on this file")
+    parser.add_argument("--text", type=Path, help="fine-tunes distilgpt2 on this file")
     parser.add_argument("--cifar", type=Path, help="trains ResNet-18 on this copy of CIFAR-10")
     parser.add_argument("--out", type=Path, default=RESULTS, help="keeps the runs")
     options = parser.parse_args()

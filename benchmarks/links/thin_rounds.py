@@ -27,7 +27,7 @@ import numpy as np
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from common._code import ROOT, measured_code
+from common._code import ROOT, compile_kernels, measured_code, released_source
 from common._hosts import await_end, await_idle_cores, invitation_in
 from common._stored_rows import Row, StoredRows
 from common._tables import markdown
@@ -35,7 +35,6 @@ from common.netns import Lab, isolate, why_not
 
 RESULTS = ROOT / "benchmarks/results/thin_rounds.jsonl"
 SCRIPT = Path(__file__).resolve().with_name("_thin_script.py")
-RELEASE = "3a3648e3"
 WAYS = {"before": "0.10.0", "today": "today"}
 STEPS, BATCH, STEP_SECONDS = 300, 8, 0.1
 SEEDS = (1, 2)
@@ -81,8 +80,7 @@ def train_alone(setting: Setting, seed: int, length: float, home: Path) -> Row:
 def train_on_hosts(setting: Setting, seed: int, source: Path, home: Path) -> Row:
     """Under `thinwire run` with its defaults, from the package in `source`."""
     env = os.environ | {"PYTHONPATH": str(source), "THINWIRE_VERBOSE": "1"}
-    compiling = "from thinwire.compress._native import load_all; load_all()"
-    subprocess.run([sys.executable, "-c", compiling], env=env, check=True)
+    compile_kernels(source)
     await_idle_cores()
     script = _script(setting, seed, home, sleep=STEP_SECONDS / BATCH, slowdown=setting.slowdown)
     log = home / "log"
@@ -146,7 +144,6 @@ def main() -> None:
         os.environ |= {"OMP_NUM_THREADS": "1", "RES_OPTIONS": "attempts:0"}
 
     with tempfile.TemporaryDirectory() as folder:
-        release = Path(folder)
 
         def make(setting: Setting, seed: int, way: str, length: float) -> Row:
             if not options.text:
@@ -158,10 +155,7 @@ def main() -> None:
                 return train_alone(setting, seed, length, home)
             if way == "today":
                 return measured_code() | train_on_hosts(setting, seed, ROOT / "src", home)
-            if not (release / "src").exists():
-                archive = subprocess.check_output(["git", "archive", RELEASE, "src"], cwd=ROOT)
-                subprocess.run(["tar", "-x", "-C", release], input=archive, check=True)
-            return train_on_hosts(setting, seed, release / "src", home)
+            return train_on_hosts(setting, seed, released_source(Path(folder)), home)
 
         def get(setting: Setting, seed: int, way: str, length: float = 1.0) -> Row:
             key = setting._asdict() | {"seed": seed, "way": way, "length": length, "steps": STEPS}

@@ -1,7 +1,8 @@
-"""LoRA on distilgpt2, with the settings of examples/finetune_lora.py and nothing of thinwire's.
+"""Fine-tunes distilgpt2 with Transformers' Trainer and nothing of thinwire's.
 
-This is a user's script for real_models.py. Each rank writes when it began its batches, and rank 0
-adds the saved adapter's loss on held-out text.
+LoRA has the settings of examples/finetune_lora.py, and `--full` has the Trainer's defaults. This is
+a user's script for real_models.py. Each rank writes when it began its batches, and rank 0 adds the
+saved model's loss on held-out text.
 """
 
 import argparse
@@ -22,6 +23,7 @@ parser.add_argument("--steps", type=int, required=True)
 parser.add_argument("--batch", type=int, required=True)
 parser.add_argument("--held-out", type=int, default=0, help="samples to evaluate on")
 parser.add_argument("--seed", type=int, default=0)
+parser.add_argument("--full", action="store_true", help="train all weights, without LoRA")
 options = parser.parse_args()
 
 tokens = AutoTokenizer.from_pretrained(MODEL)(options.data.read_text("utf-8"), verbose=False)
@@ -29,25 +31,27 @@ rows = torch.tensor(tokens["input_ids"]).unfold(0, LENGTH, LENGTH)
 tenth = len(rows) // 10
 
 set_seed(options.seed)
-adapters = LoraConfig(task_type="CAUSAL_LM", r=8, lora_alpha=16, target_modules="all-linear")
-model = get_peft_model(AutoModelForCausalLM.from_pretrained(MODEL), adapters)
+model, schedule = AutoModelForCausalLM.from_pretrained(MODEL), {}
+if not options.full:
+    adapters = LoraConfig(task_type="CAUSAL_LM", r=8, lora_alpha=16, target_modules="all-linear")
+    model = get_peft_model(model, adapters)
+    schedule = {"learning_rate": 1e-3, "lr_scheduler_type": "constant"}
 batches: list[tuple[float, int]] = []
 model.get_input_embeddings().register_forward_pre_hook(
     lambda _, inputs: batches.append((time.monotonic(), len(inputs[0])))
 )
 
 args = TrainingArguments(
-    "adapter",
+    "saved",
     max_steps=options.steps,
     per_device_train_batch_size=options.batch,
-    learning_rate=1e-3,
-    lr_scheduler_type="constant",
     logging_steps=20,
     save_strategy="no",
     ddp_find_unused_parameters=False,
     seed=options.seed,
     use_cpu=True,
     disable_tqdm=True,
+    **schedule,
 )
 data = [{"input_ids": row, "labels": row} for row in rows[:-tenth]]
 trainer = Trainer(model, args, train_dataset=data)
@@ -57,7 +61,8 @@ trainer.save_model()
 result = {"batches": batches, "end": time.monotonic()}
 
 if args.process_index == 0 and options.held_out:
-    saved = AutoPeftModelForCausalLM.from_pretrained("adapter").eval()
+    kind = AutoModelForCausalLM if options.full else AutoPeftModelForCausalLM
+    saved = kind.from_pretrained("saved").eval()
     held_out = rows[-tenth :: tenth // options.held_out][: options.held_out].split(4)
     with torch.no_grad():
         result["loss"] = sum(saved(x, labels=x).loss.item() for x in held_out) / len(held_out)
