@@ -55,11 +55,10 @@ def claims_on_the_speed_of_run() -> list[str]:
 
     real_models = "benchmarks/finetuning/real_models.md"
     link = next(row for row in first_table(real_models, "Method") if row[""] == "link")
-    equal, *uneven = (
-        f"{number(row['one host']) / number(row['`thinwire run`']):.1f}"
-        for row in first_table(real_models)
+    equal, uneven, *whole = (
+        number(row["its speed-up at equal loss"]) for row in first_table(real_models)
     )
-    (speed_up,) = set(uneven)
+    loras_link, *others_links = map(number, list(link.values())[1:])
 
     seconds = {row["seconds"]: row for row in first_table("docs/guides/methods.md", "The time to")}
     auto = seconds["`auto`"]
@@ -72,9 +71,11 @@ def claims_on_the_speed_of_run() -> list[str]:
         f"At 1 Gbit/s, encryption made a step {number(tls['with over without'])} times",
         f"{span((number(row['speed-up']) for row in public), 1)} times as fast as under torchrun",
         f"{len(public)} public programs",
-        f"{span(map(number, list(link.values())[1:]), 0)} Mbit/s",
-        f"equal, it is {equal} times",
-        f"half the speed, it is {speed_up} times",
+        f"{loras_link:.0f} Mbit/s, and train few",
+        f"equal, it is {equal:.1f} times",
+        f"half the speed, it is {uneven:.1f} times",
+        f"{span(others_links, 0)} Mbit/s, and train many",
+        f"{span(whole, 1)} times as fast as the faster one",
         f"{sooner_than('DDP', 0)} times as soon as DDP",
         f"{sooner_than('fastest host alone', 1)} times as soon as the fastest",
     ]

@@ -21,7 +21,7 @@ real_models = importlib.import_module("finetuning.real_models")
 
 BLOCK = re.compile(r"(?s)(?<=<!-- written by tools/readme.py -->\n).*?(?=<!-- end -->)")
 OURS, OTHERS = "#1f6fc5", "#b4b9c0"
-WIDTH, HEIGHT, TOP, BOTTOM = 900, 300, 62, 270
+WIDTH, HEIGHT, TOP, BOTTOM = 900, 350, 62, 320
 COLUMNS = 88
 """A longer line of a code block scrolls sideways on GitHub."""
 SCALE = 105
@@ -50,14 +50,13 @@ def _choice_of_auto() -> str:
 
 def _table_of_run() -> str:
     contests = real_models.stored_contests()
-
-    def speed_ups(way: str) -> str:
-        ratios = [fmean(x.seconds(way)) / fmean(x.seconds("auto")) for x in contests]
-        return f"{min(ratios):.1f} to {max(ratios):.1f}"
-
+    with_ddp = [x for x in contests if "ddp" in x.ways]
+    over_ddp = [fmean(x.speed_ups("auto", over="ddp")) for x in with_ddp]
+    over_one = [fmean(x.at_equal_loss("auto")) for x in contests]
     return (
-        f"`thinwire run` was {speed_ups('ddp')} times as fast as DDP, and "
-        f"**{speed_ups('alone')}** times as fast as one host.\n\n{real_models.overview(contests)}"
+        f"`thinwire run` was {min(over_ddp):.0f} to {max(over_ddp):.0f} times as fast as DDP. "
+        f"It reached its loss **{min(over_one):.1f} to {max(over_one):.1f}** times as fast as one "
+        f"host.\n\n{real_models.overview(contests)}"
     )
 
 
@@ -68,7 +67,7 @@ def picture() -> str:
         'font-family="Helvetica, Arial, sans-serif" font-size="13" fill="#1c1c1c">',
         f'<rect width="{WIDTH}" height="{HEIGHT}" fill="white"/>',
         *_panel(20, "thinwire share", "Public scripts on two CPU cores", list(_sharing_bars())),
-        *_panel(480, "thinwire run", "Two hosts on a slow link", list(_running_bars())),
+        *_panel(480, "thinwire run", "Two hosts, a slow link, equal loss", list(_running_bars())),
     ]
     return "\n".join([*parts, "</svg>\n"])
 
@@ -87,7 +86,7 @@ def _running_bars() -> Iterator[Bar]:
         yield Bar(contest.title)
         for way, label in (("ddp", "DDP"), ("torchft", "torchft"), ("auto", "thinwire run")):
             if way in contest.ways:
-                speed_up = fmean(contest.seconds("alone")) / fmean(contest.seconds(way))
+                speed_up = fmean(contest.at_equal_loss(way))
                 yield Bar(label, speed_up, OURS if way == "auto" else OTHERS)
 
 

@@ -66,8 +66,9 @@ def overview(contests: Sequence[Contest]) -> str:
         row = {"seconds": contest.title} | dict.fromkeys(ways.values(), "")
         for way, took in seconds.items():
             row[WAYS[way]] = f"**{took:,}**" if took == min(seconds.values()) else f"{took:,}"
-        row["its loss beside DDP's"] = f"{fmean(contest.above_ddp('auto')):+.1f} %"
-        rows.append(row | {"its speed-up": f"{fmean(contest.at_equal_loss('auto')):.2f}"})
+        row["its loss beside DDP's"] = f"{fmean(contest.above_ddp('auto')):+z.1f} %"
+        row["its speed-up at equal loss"] = f"{fmean(contest.at_equal_loss('auto')):.2f}"
+        rows.append(row)
     return markdown(rows)
 
 
@@ -108,6 +109,6 @@ def _row(contest: Contest, way: str) -> dict[str, str]:
         "steady steps, % of the joint speed": cell(contest.of_joint_speed(way, True), ".0f"),
         "the whole training, %": cell(contest.of_joint_speed(way, False), ".0f"),
         "held-out loss": cell([run["loss"] for run in runs], ".3f"),
-        "above DDP's, %": cell(contest.above_ddp(way), "+.1f"),
+        "above DDP's, %": cell(contest.above_ddp(way), "+z.1f"),
         "accuracy, %": cell([100 * run["accuracy"] for run in runs if "accuracy" in run], ".1f"),
     }
