@@ -54,9 +54,9 @@ def _table_of_run() -> str:
     over_ddp = [fmean(x.speed_ups("auto", over="ddp")) for x in with_ddp]
     over_one = [fmean(x.at_equal_loss("auto")) for x in contests]
     return (
-        f"`thinwire run` was {min(over_ddp):.0f} to {max(over_ddp):.0f} times as fast as DDP. "
-        f"It reached its loss **{min(over_one):.1f} to {max(over_one):.1f}** times as fast as one "
-        f"host.\n\n{real_models.overview(contests)}"
+        f"`thinwire run` was {min(over_ddp):.0f} to {max(over_ddp):.0f} times as fast as DDP "
+        f"for the same samples. It reached its loss **{min(over_one):.1f} to {max(over_one):.1f}** "
+        f"times as fast as one host.\n\n{real_models.overview(contests)}"
     )
 
 
