@@ -41,11 +41,13 @@ VERSIONS ?=
 OTHER_VENV ?= build/$(if $(VERSIONS),versions,oldest)
 MAKE_OTHER_VENV = test -x $(OTHER_VENV)/bin/uv || { $(PYTHON) -m venv $(OTHER_VENV) && $(OTHER_VENV)/bin/python -m pip install -c requirements-dev.txt uv; }
 UV_PIP = $(OTHER_VENV)/bin/uv pip install --python $(OTHER_VENV)/bin/python
+# The last release. A program that follows its pages must keep working.
+DOCS_OF ?= af6bbbb6
 # The tutorials are the README's three jobs.
 VERSION_TESTS ?= tests/test_docs.py tests/share tests/split tests/integrations tests/run/test_unedited.py \
 	-k "not test_docs or (commands_of_a_page and tutorials)"
 
-.PHONY: help install demo demo-share compare test test-all test-rest test-cuda test-share test-oldest test-old-share test-windows unit lint check format docs site figures bench clean
+.PHONY: help install demo demo-share compare test test-all test-rest test-cuda test-share test-oldest test-old-share test-old-docs test-windows unit lint check format docs site figures bench clean
 .DEFAULT_GOAL := help
 
 help: ## this list
@@ -91,6 +93,9 @@ test-old-share: ## a choice of the tests of share on torch 2.6 and transformers 
 	$(MAKE_OTHER_VENV)
 	$(UV_PIP) -r tests/old_share/requirements.txt -e .
 	$(TEST_ENV) $(OTHER_VENV)/bin/python -m pytest -r fEs @tests/old_share/tests.txt $(ARGS)
+
+test-old-docs: $(READY) ## the code and commands of the last release's pages, against today's code
+	DOCS_OF="$(DOCS_OF)" $(PYTEST) $(SHARED) -r fEs tests/test_docs.py -k of_a_page $(ARGS)
 
 test-windows: $(READY) ## Windows' Python under Wine, alone and with Linux; sets up 3 GB in build/wine
 	PYTHON=$(abspath $(BIN))/python tools/wine.sh $(WINE) env $(PYTEST) -r fEs --timeout 7200 tests/windows $(ARGS)

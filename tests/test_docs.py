@@ -5,7 +5,8 @@ commands that follow, `<!-- skip: REASON -->` leaves it out. `<!-- hub: NAME -->
 the page's commands load from Hugging Face.
 
 `DOCS_OF="COMMIT ..." pytest tests/test_docs.py -k of_a_page` runs the blocks of earlier commits
-against today's code instead. They must still work; other output than they show is a warning.
+against today's code instead, as `make test-old-docs` does for the last release. They must still
+work; other output than they show is a warning.
 """
 
 from __future__ import annotations
@@ -181,7 +182,7 @@ def test_the_commands_of_a_page_work(page: Path, own: list[Block], desk: Path, r
                 assert checker.check_output(f"{output.strip()}\n", got, FLAGS), message
     for drawn in desk.glob("*.svg"):
         shown = DOCS / "images" / drawn.name
-        if shown.exists():
+        if shown.exists() and not EARLIER:
             assert drawn.read_text() == shown.read_text(), f"docs/images/{drawn.name} is another"
 
 

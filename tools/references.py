@@ -76,8 +76,9 @@ def api_page() -> str:
     parts = [
         "# Python API",
         "This page lists what a training script uses after `import thinwire as tw`. "
-        "[The packages](../design.md#layers) have further names, for methods and tools of your "
-        "own, which Python's `help` describes.",
+        "These names, and those that the manual's other pages for users show, keep working in the "
+        "next release, unless [the changelog](../../CHANGELOG.md) gives an upgrade step. "
+        "Every other name in thinwire's packages may change or go.",
         "\n".join(["| task | names |", "|---|---|", *contents]),
     ]
     for task, source, entries in sections:

@@ -30,6 +30,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          fetch-depth: 0 # for the pages of the last release
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}

@@ -1,10 +1,10 @@
-"""Stores the checkpoints of scripts under `continuous`, also those from after a lost joiner.
+"""Stores the checkpoints of scripts under `continuous`, also with signs and after a lost joiner.
 
 test_continuous_runs.py resumes them with today's version. With the Python of the version that is to
-be kept, here 3a3648e3:
+be kept, here af6bbbb6:
 
     export PYTHONPATH=.../tests/helpers:.../tests/stored
-    python .../tests/stored/continuous_runs.py .../tests/stored/3a3648e3
+    python .../tests/stored/continuous_runs.py .../tests/stored/af6bbbb6
 """
 
 import json
@@ -17,15 +17,15 @@ from typing import Any
 
 from pcs import Pc
 
-CASES = [
-    f"{script} {end}" for script in ("ddp", "accelerate", "trainer") for end in ("all", "lost")
-]
-"""Each script's checkpoint with the states of all ranks, and one from after its joiner's death."""
+ENDS = ("all", "lost", "signs")
+"""A checkpoint has the states of all ranks, is from after the joiner's death, or follows signs."""
+
+CASES = [f"{script} {end}" for script in ("ddp", "accelerate", "trainer") for end in ENDS]
 
 EPOCH = 24
 
 SCRIPT = f"""
-import dataclasses, json, os, sys, torch, torch.distributed as dist
+import dataclasses, json, os, sys, time, torch, torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 from thinwire.loop.interface import running
@@ -35,6 +35,10 @@ rank, resumes = int(os.environ["RANK"]), stage == "resume"
 X = torch.rand({EPOCH} * 8, 6, generator=torch.Generator().manual_seed(0))
 ROWS = [dict(index=index, labels=x.sum().sin()) for index, x in enumerate(X)]
 notes = dict(samples=[])
+writes_signs = (end, stage) == ("signs", "begin")
+if writes_signs:  # only the writing knows how to get signs on a fast link
+    from thinwire.methods import _steering
+    vars(_steering).update(SIGNS_BELOW=torch.inf, MOST_SIGN_BITS=0.34, _JITTER=0)
 
 def weights():
     return [x.item() for param in net.parameters() for x in (param.sum(), param.norm())]
@@ -52,6 +56,10 @@ class Net(nn.Module):
         notes["samples"] += index.tolist()
         if (end, stage, rank) == ("lost", "begin", 1) and len(notes["samples"]) > 40:
             os._exit(9)
+        if writes_signs:
+            time.sleep(0.05)
+            if len(notes["samples"]) == {EPOCH} * 4:
+                assert running[0].worker.under_way["stream"]._steering.form.density
         return dict(loss=nn.functional.mse_loss(self.layers(X[index])[:, 0], labels))
 
 net = Net()

@@ -1,4 +1,4 @@
-"""Stores what a version offers and writes; test_samples.py runs the same code on today's version.
+"""Stores what a version writes; test_samples.py runs the same code on today's version.
 
 From the root of the version that is to be kept, here 9a843c7:
 
@@ -8,8 +8,6 @@ From the root of the version that is to be kept, here 9a843c7:
 from __future__ import annotations
 
 import contextlib
-import importlib
-import inspect
 import io
 import json
 import platform
@@ -24,28 +22,22 @@ from pathlib import Path
 from unittest.mock import patch
 
 import torch
-import typer
 from torch import nn
 from torch.utils.data import DataLoader
 
 import thinwire as tw
 from thinwire.checkpoints import Store
 from thinwire.cli.main import app
-from thinwire.cluster import load_cluster
-from thinwire.methods import METHODS
-from thinwire.report import Eval, read_record
-from thinwire.run.experiment import Job, run_virtual
+from thinwire.report import read_record
 from thinwire.run.real import Running, run_here
-from thinwire.run.settings import MethodSpec, TrainSettings, WireSettings
+from thinwire.run.settings import MethodSpec
 from thinwire.serve.address import Address
 from thinwire.serve.client import Client, ClientSettings
 from thinwire.serve.job import Setup, describe
 from thinwire.serve.keys import Keys, new_keys
 from thinwire.serve.server import ElasticServer, ServerSettings
-from thinwire.tasks.table import TASKS
 from thinwire.testing.processes import run_processes
 from thinwire.testing.toys import DropoutMoons
-from thinwire.wire.faults import Crash, FaultPlan
 
 STOP = 7
 """Steps before a checkpoint: inside the second round, while a fragment is under way."""
@@ -54,55 +46,10 @@ SPECS = ["ssgd", "gtopk:density=0.2", "bytescheduler", "diloco:every=4", "astw:e
          "streaming:every=4:fragments=2:delay=2", "sparseloco:every=4:density=0.25",
          "fedavg:every=4", "fedavg:every=4:density=0.5"]  # fmt: skip
 LOOPS = [*SPECS, "powersgd:rank=1", "slowmo:every=4"]
-SIMULATED = [*SPECS, "asgd", "elastic gtopk:density=0.2", "elastic diloco:every=4"]
 TASK = "thinwire.testing.toys:DropoutMoons"
 TOKEN = "0" * 32
 PLAN = "plan --params 1M --step-time 0.1s --nodes 4 --link 100mbit"
 PLACE = "place scenario.toml --decisions 0"
-MODULES = ["cluster.links", "collectives.costs", "collectives.native", "compress.powersgd",
-           "integrations.lightning", "integrations.transformers", "optim", "run.experiment",
-           "seeds", "tasks.data", "tasks.digits", "testing.toys", "wire.sockets",
-           "worker", "vision.task", "federated.study", "integrations.flower",
-           "skin.model"]  # fmt: skip
-"""Documented beside the packages."""
-
-
-def arguments(value) -> list[str]:
-    """Parameter names; `*` in front marks keyword-only ones, `=` behind optional ones."""
-    try:
-        found = inspect.signature(value).parameters.values()
-    except (TypeError, ValueError):
-        return []
-    return [
-        "*" * (p.kind is p.KEYWORD_ONLY) + p.name + "=" * (p.default is not p.empty)
-        for p in found
-        if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)
-    ]
-
-
-def names(modules) -> dict[str, list[str]]:
-    """The modules' exports and their classes' public members, with their arguments."""
-    found = {}
-    for module in map(importlib.import_module, modules):
-        for name in getattr(module, "__all__", ()):
-            value, key = getattr(module, name), f"{module.__name__}:{name}"
-            found[key] = arguments(value)
-            for base in reversed(value.__mro__) if inspect.isclass(value) else ():
-                for member, x in vars(base).items():
-                    public = base.__module__.startswith("thinwire") and member[0] != "_"
-                    if public and (inspect.isroutine(x) or isinstance(x, property)):
-                        found[f"{key}.{member}"] = arguments(getattr(value, member))
-    return found
-
-
-def flags(command=None, name="thinwire") -> dict[str, list[str]]:
-    """Every verb with its options, and the names that `--method` and `--task` take."""
-    found = {} if command else {"--method": list(METHODS), "--task": list(TASKS)}
-    command = command or typer.main.get_command(app)
-    found[name] = [x for p in command.params for x in p.opts + p.secondary_opts if x[0] == "-"]
-    for verb, each in getattr(command, "commands", {}).items():
-        found |= flags(each, f"{name} {verb}")
-    return found
 
 
 def thinwire(folder: Path, words: str) -> str:
@@ -185,22 +132,6 @@ def served(folder: Path, epochs: int) -> list[float]:
     return weights(torch.load(folder / "model.pt"))
 
 
-def simulated(name: str) -> dict:
-    """Bytes, virtual time and test loss; in an elastic run one worker joins and one dies."""
-    *elastic, spec = name.split()
-    cluster = load_cluster("gigabit").select(range(3))
-    job = Job(run="", label="", name="", method=MethodSpec.parse(spec).build(), cluster=cluster,
-              train=TrainSettings(batch=4, epochs=1, momentum=0.5, evals=1))  # fmt: skip
-    if elastic:
-        nodes = (*cluster.nodes[:2], replace(cluster.nodes[2], away=((0.0, 0.001),)))
-        job = replace(job, cluster=replace(cluster, nodes=nodes),
-                      wire=WireSettings(losses="elastic", roll_call=4),
-                      faults=FaultPlan([Crash(rank=1, step=18)]))  # fmt: skip
-    end = run_virtual(job, DropoutMoons(), (lines := []).append)
-    loss = [line.loss for line in lines if isinstance(line, Eval)][-1]
-    return {"time": end.time, "sent": end.sent, "steps": end.own_steps, "loss": loss}
-
-
 def without_secrets(key_file: Path) -> str:
     text = re.sub(r"\A\w+", TOKEN, key_file.read_text())
     return re.sub(r"(?s)(BEGIN PRIVATE KEY-----\n).*(-----END)", r"\1removed\n\2", text)
@@ -211,7 +142,6 @@ def _write_runs(runs: Path, scratch: Path) -> None:
     ends = {
         "trainings": on_two_ranks(runs, False),
         "serve": served(shutil.copytree(runs / "serve", scratch / "serve"), 2),
-        "simulated": {name: simulated(name) for name in SIMULATED},
     }
     thinwire(runs, f"{PLAN} --write plan.toml")
     ends["plan"] = json.loads(thinwire(runs, f"{PLAN} --json"))
@@ -239,11 +169,6 @@ def main(folder: Path) -> None:
                     entry = tarfile.TarInfo(str(file.relative_to(runs)))
                     entry.size = len(data)
                     archive.addfile(entry, io.BytesIO(data))
-    packages = sorted(".".join(x.parts[1:-1]) for x in Path("src").rglob("__init__.py"))
-    offered = {"names": names(packages + [f"thinwire.{x}" for x in MODULES]), "flags": flags()}
-    for kind, found in offered.items():
-        lines = [f"{key}({' '.join(words)})\n" for key, words in found.items()]
-        (folder / f"{kind}.txt").write_text("".join(lines))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""A checkpoint of `continuous` resumes where it did, also one from after a lost joiner."""
+"""A checkpoint of `continuous` resumes where it did, also with signs or after a lost joiner."""
 
 import importlib
 import json
@@ -7,22 +7,26 @@ from pathlib import Path
 import pytest
 
 HERE = Path(__file__).parent
-ENDS = json.loads((HERE / "3a3648e3/continuous_runs.json").read_text())
+ENDS = {
+    (release, name): ranks
+    for release in ("3a3648e3", "af6bbbb6")
+    for name, ranks in json.loads((HERE / release / "continuous_runs.json").read_text()).items()
+}
 
 pytestmark = pytest.mark.distributed
 
 
-@pytest.mark.parametrize("name", ENDS)
+@pytest.mark.parametrize(("release", "name"), list(ENDS))
 def test_a_script_resumes_from_the_same_state_and_ends_with_one_model(
-    name, frameworks, tmp_path, monkeypatch
+    release, name, frameworks, tmp_path, monkeypatch
 ):
     monkeypatch.chdir(tmp_path)
     with monkeypatch.context() as importing:
         importing.syspath_prepend(HERE)
         folders, scripts = map(importlib.import_module, ("folders", "continuous_runs"))
-    folders.unpack(HERE / "3a3648e3/continuous_runs.tar.xz", tmp_path)
+    folders.unpack(HERE / release / "continuous_runs.tar.xz", tmp_path)
     ranks = scripts.continuous_runs(True, [name])[name]
-    for now, then in zip(ranks, ENDS[name], strict=True):
+    for now, then in zip(ranks, ENDS[release, name], strict=True):
         assert now["method"].items() >= then["method"].items()
         assert (now["step"], now["samples"]) == (then["step"], then["samples"])
         assert now["first"] == pytest.approx(then["first"], rel=1e-4, abs=1e-5)

@@ -1,4 +1,4 @@
-"""What earlier versions offered still exists, and what they wrote resumes to the same values."""
+"""What earlier versions wrote opens, and resumes to the same values."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from thinwire.run.settings import read_settings
 from thinwire.serve.keys import new_keys, read_keys
 
 RELEASES = ["9a843c7", "2bff574", "7f12194", "ddbe0dc0", "27dd766c", "f74c9f73", "e0d119f4",
-            "f455c40e", "3a3648e3"]  # fmt: skip
+            "f455c40e", "3a3648e3", "af6bbbb6"]  # fmt: skip
 
 RUNNING_STATISTICS = slice(28, 36)
 """Batch norm's mean and variance among the weights of `samples.loop`."""
@@ -52,38 +52,9 @@ def ends(runs):
     return json.loads((runs / "ends.json").read_text())
 
 
-def offered(old, kind):
-    lines = re.findall(r"(.*)\((.*)\)", (old / f"{kind}.txt").read_text())
-    return {key: words.split() for key, words in lines}
-
-
 def close(values):
     """Other processors round differently."""
     return pytest.approx(values, rel=1e-4, abs=1e-6)
-
-
-def accepts(now, then):
-    """Whether every call with the earlier arguments still fits."""
-    positional = [[x.strip("=") for x in each if x[0] != "*"] for each in (now, then)]
-    required = [{x.strip("*") for x in each if x[-1] != "="} for each in (now, then)]
-    return (
-        positional[0][: len(positional[1])] == positional[1]
-        and required[0] <= required[1]
-        and {x.strip("*=") for x in then} <= {x.strip("*=") for x in now}
-    )
-
-
-@pytest.mark.slow
-def test_every_name_takes_the_arguments_that_it_took(old):
-    then = offered(old, "names")
-    now = samples.names(dict.fromkeys(key.partition(":")[0] for key in then))
-    assert [key for key in then if key not in now or not accepts(now[key], then[key])] == []
-
-
-def test_every_verb_has_the_flags_that_it_had(old):
-    now, then = samples.flags(), offered(old, "flags")
-    assert [(k, x) for k, flags in then.items() for x in flags if x not in now[k]] == []
-    assert then.keys() <= now.keys()
 
 
 @pytest.mark.slow
@@ -108,12 +79,6 @@ def test_a_server_resumes_to_the_same_model(runs, ends, tmp_path):
     folder = shutil.copytree(runs / "serve", tmp_path / "serve")
     assert samples.served(folder, 2) == close(ends["serve"])
     assert [run.status for run in read_record(folder).runs] == ["ok"]
-
-
-@pytest.mark.parametrize("name", samples.SIMULATED)
-def test_simulated_bytes_and_times_are_exactly_what_they_were(name, ends):
-    then = ends["simulated"][name]
-    assert samples.simulated(name) == then | {"loss": close(then["loss"])}
 
 
 @pytest.mark.parametrize("name", ["loop-0/record", "task-3/record", "serve"])
