@@ -14,11 +14,15 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
 from types import ModuleType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from thinwire._backend.frameworks import adapt_frameworks
 from thinwire._base.importing import when_imported
 from thinwire._base.patching import patch
+from thinwire.errors import InputError, ThinwireError
+
+if TYPE_CHECKING:
+    from thinwire.wire.rendezvous import Meeting
 
 __all__ = ["watch_process_groups"]
 
@@ -107,7 +111,6 @@ def _open_store(call: _Call, given: dict[str, Any]) -> Any:
 
 
 def _make_group(call: _Call, given: dict[str, Any]) -> Any:
-    from thinwire._backend.group import WireGroup, use_wire
     from thinwire.wire._warning import warn
     from thinwire.wire.backend_choice import WIRE, resolved
     from thinwire.wire.process_group import agree
@@ -118,6 +121,7 @@ def _make_group(call: _Call, given: dict[str, Any]) -> Any:
         given["store"].set_timeout(timeout)
     backend = str(given["backend"])
     c10d = sys.modules["torch.distributed.distributed_c10d"]
+    meeting = None
     if not c10d.is_initialized():
         rank = _true_rank(given["group_rank"], given["group_size"])
         if rank != given["group_rank"]:
@@ -131,14 +135,40 @@ def _make_group(call: _Call, given: dict[str, Any]) -> Any:
         agreement = agree(*place, backend, _state.interface, _seconds(given["timeout"]))
         _state.backend = agreement.backend
         _state.shown = agreement.shown
-        if agreement.meeting is not None:
-            use_wire(agreement.meeting)
+        meeting = agreement.meeting
     if _state.backend:  # later groups follow the default one
         given |= {"backend": _state.backend, "backend_options": None, "device_id": None}
-    group, store = call()
-    if isinstance(group, WireGroup):
-        group.stand_in_for(resolved(backend))
-    if isinstance(group, WireGroup) and _state.shown != WIRE:
+    if _state.backend != WIRE:
+        return call()
+    group, store = call() if meeting is None else _start_wire(call, meeting)
+    if store is None:  # this rank is no member
+        return group, store
+    group.stand_in_for(resolved(backend))
+    if _state.shown != WIRE:
         # `get_backend` reads this table. Scripts import that function by name, so it isn't patched.
         c10d._world.pg_map[group] = (_state.shown or resolved(backend), store)
     return group, store
+
+
+def _start_wire(call: _Call, meeting: Meeting) -> Any:
+    """Make the default group. No other backend stands in after a failure, since none encrypts."""
+    from thinwire._base.installing import TESTED_TORCH
+    from thinwire._base.observing import one_line
+    from thinwire.wire._place import is_encrypted
+    from thinwire.wire.backend_choice import BACKEND
+
+    try:
+        from thinwire._backend.group import use_wire
+
+        use_wire(meeting)
+        return call()
+    except ThinwireError:
+        raise
+    except Exception as error:
+        other = "--no-tls" if is_encrypted() else f"{BACKEND}=torch"
+        raise InputError(
+            "thinwire's backend of torch.distributed doesn't start under torch "
+            f"{sys.modules['torch'].__version__} ({one_line(error)[:200]}). Update thinwire, or "
+            f"install torch {TESTED_TORCH[-1]}. On a network that you trust, {other} takes gloo "
+            "or NCCL, which don't encrypt"
+        ) from error

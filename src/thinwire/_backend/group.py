@@ -1,7 +1,7 @@
 """torch's `ProcessGroup` on the wire: its methods, their arguments, and what is refused.
 
 It is a process group and no `Backend`, because torch 2.9 lets Python subclass only the former.
-torch has renamed several methods between 2.9 and 2.14, so these have both names.
+torch has renamed several methods between 2.9 and 2.16, so these have both names.
 """
 
 # torch's stubs describe overloads whose parameters differ between releases; it calls by position.
@@ -105,6 +105,7 @@ class WireGroup(dist.ProcessGroup):
         self._name, self._description = name, "undefined"
         self._messages = counts
         self._replaces_nccl = False
+        self._is_made = False
         self._counts: Counter[str] = Counter()
         self._last: dict[int | None, Call] = {}  # by the other rank, or None for the collectives
         self._last_polling: dict[tuple[int | None, int], Call] = {}  # by sender and tag
@@ -112,7 +113,11 @@ class WireGroup(dist.ProcessGroup):
         self._lock = threading.Lock()
 
     def stand_in_for(self, backend: str) -> None:
-        """Behave as the backend that the script has asked for, where gloo and NCCL differ."""
+        """Behave as the backend that the script has asked for, where gloo and NCCL differ.
+
+        This is called once torch has made the group.
+        """
+        self._is_made = True
         default = dist.group.WORLD
         if backend == WIRE and isinstance(default, WireGroup):  # the name is inherited from it
             self._replaces_nccl = default._replaces_nccl
@@ -524,7 +529,7 @@ class WireGroup(dist.ProcessGroup):
 
     # What torch asks of a group. Without these it would ask the backend, and find none.
 
-    supports_coalescing = supports_splitting = False
+    supports_abort_hooks = supports_coalescing = supports_splitting = False
 
     def _get_backend(self, device: torch.device) -> WireGroup | _Coalescing:
         return _Coalescing(self) if self._replaces_nccl and device.type != "cpu" else self
@@ -563,8 +568,12 @@ class WireGroup(dist.ProcessGroup):
 
     @property
     def _device_types(self) -> list[torch.device]:
-        """Pickled objects then stay in main memory."""
-        return [torch.device("cpu")]
+        """Pickled objects then stay in main memory.
+
+        While torch makes the group, it takes a device for a backend in C++, to which it would
+        attach its flight recorder. This group has no such backend.
+        """
+        return [torch.device("cpu")] if self._is_made else []
 
     def shutdown(self) -> None:
         if self._is_default:

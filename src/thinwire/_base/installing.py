@@ -12,6 +12,9 @@ from thinwire.errors import InputError
 BUILT_FOR_TORCH = frozenset({"torch", "torchvision", "torchaudio", "torchcodec", "xformers"})
 """Each release of these fits one release of torch."""
 
+TESTED_TORCH = ("2.14", "2.15", "2.16")
+"""The releases on which `run` has been tested, as docs/guides/install.md describes."""
+
 
 def install_command(*requirements: str) -> str:
     """pip's command for this Python.
