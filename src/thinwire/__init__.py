@@ -20,11 +20,13 @@ More: help(tw.compare), dir(tw), thinwire -h.
 
 from __future__ import annotations
 
+import gc as _gc
 from typing import TYPE_CHECKING
 
 from thinwire._base import began as _began  # noqa: F401 - it notes the time
 from thinwire._base.lazy import export_lazily as _export_lazily
 from thinwire._base.moved import keep_released_paths as _keep_released_paths
+from thinwire._base.system.kind import in_forked_children as _in_forked_children
 from thinwire._process_groups import watch_process_groups as _watch_process_groups
 from thinwire._version import __version__
 
@@ -149,3 +151,6 @@ _keep_released_paths()
 
 # At the import, because frameworks make their process group before they call any of thinwire.
 _watch_process_groups()
+# A loader's forked worker must not collect its parent's garbage. Freeing a pinned batch calls CUDA,
+# which aborts a forked process.
+_in_forked_children(_gc.freeze)

@@ -50,11 +50,19 @@ def refuse_in_backward(what: str, in_hook: bool = False) -> None:
 
 def stack_reader() -> Callable[[], list[FrameType]]:
     """Return a function by which any thread reads the caller's frames, innermost first. While a
-    fibre runs in the caller's thread, they are the frames that have resumed it."""
+    fibre runs in the caller's thread, they are the frames that have resumed it.
+
+    A reader in the caller's own thread doesn't get its own frame. It would then hold a list of
+    itself, and that cycle would keep the variables of all outer frames after they have returned.
+    """
     caller, thread = getcurrent(), threading.get_ident()
 
     def read() -> list[FrameType]:
-        frames, frame = [], caller.gr_frame or sys._current_frames().get(thread)
+        frames = []
+        if getcurrent() is caller:
+            frame = sys._getframe(1).f_back
+        else:
+            frame = caller.gr_frame or sys._current_frames().get(thread)
         while frame is not None:
             frames.append(frame)
             frame = frame.f_back

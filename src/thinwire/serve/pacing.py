@@ -8,7 +8,6 @@ batches, a pass ends when the run has finished the epoch, and those schedulers f
 from __future__ import annotations
 
 import contextlib
-import inspect
 import itertools
 import math
 import random
@@ -433,7 +432,7 @@ def _reseed() -> None:
     """Give this worker its own random numbers, also from generators in the script's variables."""
     for seed in (torch.manual_seed, np.random.seed, random.seed):
         seed(secrets.randbits(32))
-    frame = inspect.currentframe()
+    frame = sys._getframe(1)
     while frame is not None:
         for value in list(frame.f_locals.values()):
             if type(value) is torch.Generator:

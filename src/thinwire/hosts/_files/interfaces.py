@@ -34,10 +34,12 @@ def trains_itself(code: Imports) -> bool:
 def running_interface() -> str:
     """The package of `INTERFACES` that has called the caller, or has the main thread; or ""."""
     main = threading.main_thread()
-    frames = [sys._getframe(), sys._current_frames().get(main.ident or 0)]
+    frames = [sys._getframe(1)]  # with this frame, the list would be a cycle
+    if threading.current_thread() is not main:
+        frames += filter(None, [sys._current_frames().get(main.ident or 0)])
     packages = [
         str(frame.f_globals.get("__name__")).partition(".")[0]
-        for innermost in filter(None, frames)
+        for innermost in frames
         for frame, _ in traceback.walk_stack(innermost)
     ]
     if threading.current_thread() is not main:

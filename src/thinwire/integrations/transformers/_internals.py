@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import inspect
 import re
 import sys
 import warnings
@@ -90,7 +89,7 @@ def caller() -> dict[str, Any]:
     its wrapped model, or the checkpoint that it resumes from."""
     from transformers import Trainer
 
-    frame = inspect.currentframe()
+    frame = sys._getframe(1)  # reading the own variables would make a cycle of this frame
     while frame is not None:
         if isinstance(frame.f_locals.get("self"), Trainer):
             return dict(frame.f_locals)

@@ -63,7 +63,8 @@ class _Notes:
             return
         self._unread.add(path)
         if access.kind is not Kind.COMMAND:
-            frames = [frame for frame, _ in traceback.walk_stack(sys._getframe())]
+            # With this frame, the list would be a cycle that keeps the script's variables.
+            frames = [frame for frame, _ in traceback.walk_stack(sys._getframe(1))]
             self._write(path, _marks_of(access, frames), access.source)
             return
         self._of_commands += (path + os.sep,)

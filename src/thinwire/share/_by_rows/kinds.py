@@ -24,7 +24,7 @@ class PassKinds:
 
     def begin(self, params: Sequence[torch.Tensor], weights: int) -> int:
         """The kind of the backward pass that begins. `weights` changes with the weights."""
-        frames = traceback.walk_stack(sys._getframe())
+        frames = traceback.walk_stack(sys._getframe(1))
         self._line = hash(tuple((id(frame.f_code), line) for frame, line in frames))
         earlier, num_dropped, left = self._lines.get(self._line, (None, 0, None))
         num_dropped = num_dropped + (left != _fingerprint(params)) if earlier == weights else 0
