@@ -17,6 +17,7 @@ from pathlib import Path
 
 from thinwire._base.files import read_text
 from thinwire._base.system.files import private_file
+from thinwire._base.tls import TlsContext
 from thinwire.errors import InputError
 
 __all__ = ["Keys", "keys_from_environment", "new_keys", "new_token", "read_keys"]
@@ -69,7 +70,7 @@ class Keys:
         """For accepting connections; None for plain TCP."""
         if not self.pem:
             return None
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context = TlsContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         with private_file(self.pem) as name:  # ssl reads private keys only from files
             try:
@@ -85,7 +86,7 @@ class Keys:
         """For opening connections; None for plain TCP."""
         if not self.pem:
             return None
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context = TlsContext(ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname = False
         context.verify_flags |= _NO_CHECK_TIME
@@ -104,7 +105,7 @@ NO_SECRET = Keys("a job without a token")
 
 def pinning_tls() -> ssl.SSLContext:
     """For a caller that compares the certificate with a fingerprint itself, before it sends."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context = TlsContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE

@@ -13,6 +13,7 @@ import msgspec
 
 from thinwire._base.files import read_text
 from thinwire._base.system.files import private_file
+from thinwire._base.tls import TlsContext
 from thinwire.errors import InputError
 from thinwire.extras import needs
 
@@ -33,7 +34,7 @@ class ServerKeys(msgspec.Struct):
 
     def context(self) -> ssl.SSLContext:
         """For listening."""
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context = TlsContext(ssl.PROTOCOL_TLS_SERVER)
         with private_file(self.certificate + self.key) as name:
             context.load_cert_chain(name)
         return context
@@ -48,7 +49,7 @@ class SiteKeys(msgspec.Struct):
 
     def context(self) -> ssl.SSLContext:
         """Trusts this one certificate, at whatever address the server has."""
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context = TlsContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
         context.load_verify_locations(cadata=self.certificate)
         return context

@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from enum import IntEnum
 from typing import cast
 
+from thinwire._base import log
 from thinwire._base.system.signals import interruptible
 from thinwire.errors import RendezvousError
 from thinwire.wire._invitations.address import Address
@@ -85,7 +86,7 @@ class Inviter:
 
     def accept(self, sock: socket.socket, timeout: float) -> tuple[ssl.SSLSocket, int] | None:
         """The encrypted connection and its `Purpose`; None for a caller without the invitation."""
-        with contextlib.suppress(OSError):
+        try:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if not _await_greeting(sock, timeout, skipped=0):
                 return None
@@ -97,6 +98,8 @@ class Inviter:
             if purpose is not None and is_lasting == (purpose == Purpose.NEXT_RUN):
                 return encrypted, purpose
             encrypted.close()
+        except OSError as error:
+            log.tolerated("admitting a caller", error)
         return None
 
 
