@@ -35,6 +35,7 @@ def outcome(folder, habit="", afterwards="", files=None, env=None):
     variables = os.environ | (env or {})
     run = subprocess.run(command, cwd=folder, env=variables, capture_output=True, timeout=300)
     assert run.returncode == 0, run.stderr.decode()
+    assert (b"kernels don't load" in run.stderr) == (run.stdout == b"without")
     return run.stdout.decode()
 
 
@@ -48,6 +49,19 @@ def test_the_scripts_files_arent_run_for_numba_and_stay_its_own(tmp_path):
     afterwards = "import coverage, yaml; assert coverage.OWN and yaml.OWN"
     assert outcome(tmp_path, afterwards=afterwards, files=files) == "with"
     assert (tmp_path / "ran").read_text("utf-8") == "onceonce"
+
+
+def test_without_a_writable_cache_the_kernels_are_kept_in_a_temporary_folder(tmp_path):
+    (temporary := tmp_path / "tmp").mkdir()
+    # Root may write anywhere, but can't make a folder in a file's place.
+    files = {"kernels.py": KERNELS.replace('")', '", cache=True)'), "__pycache__": "", "home": ""}
+    env = dict.fromkeys(("HOME", "XDG_CACHE_HOME"), str(tmp_path / "home"))
+    env |= {"TMPDIR": str(temporary), "NUMBA_CACHE_DIR": ""}
+    assert outcome(tmp_path, files=files, env=env) == "with"
+    is_cached = "assert kernels.twice.stats.cache_hits"
+    assert outcome(tmp_path, afterwards=is_cached, files=files, env=env) == "with"
+    (folder,) = temporary.glob("thinwire-kernels*")
+    assert folder.stat().st_mode & 0o077 == 0
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,11 @@ from types import BuiltinFunctionType, ModuleType
 from typing import Any
 
 from thinwire._base import clock, log
-from thinwire._base.observing import tell
+from thinwire._base.observing import one_line, tell
+from thinwire._base.system.scratch import lasting_folder
+
+failures: list[str] = []
+"""Why kernels haven't loaded in this process."""
 
 
 @functools.cache
@@ -29,13 +33,16 @@ def load_kernels(module: str) -> ModuleType | None:
     No training's clock counts that time.
 
     Returns:
-        None if anything keeps numba or the kernels from loading. The log then has the cause.
+        None if anything keeps numba or the kernels from loading. A line then gives the cause.
     """
     try:
         with clock.setting_up(), _print_as_builtin(), _without_scripts_modules(but=module):
             return _import_kernels(module)
     except (Exception, SystemExit) as error:
         log.tolerated("loading numba's kernels", error)
+        if not failures:
+            tell(f"the compiled kernels don't load, so coding is slower. {one_line(error)}")
+        failures.append(one_line(error))
         return None
 
 
@@ -52,6 +59,13 @@ def _import_kernels(module: str) -> ModuleType:
         def on_end(self, event: object) -> None: ...
 
     with event.install_listener("numba:compile", Announcer()):
+        try:
+            return importlib.import_module(module)
+        except (RuntimeError, OSError) as error:
+            # numba defines no kernel that it can't store, beside the package or in the home folder.
+            log.tolerated("loading numba's kernels with its usual cache", error)
+        os.environ["NUMBA_CACHE_DIR"] = str(lasting_folder("kernels"))
+        config.reload_config()
         return importlib.import_module(module)
 
 

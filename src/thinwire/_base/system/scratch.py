@@ -55,6 +55,17 @@ class Scratch:
         _remove(self.path)
 
 
+def lasting_folder(name: str) -> Path:
+    """A temporary folder that only this user can write, and that later processes get again."""
+    user = os.geteuid() if hasattr(os, "geteuid") else ""  # Windows has a folder for each user
+    folder = Path(tempfile.gettempdir(), f"{_PREFIX}{name}{user}")
+    with contextlib.suppress(OSError):
+        folder.mkdir(mode=0o700, exist_ok=True)
+        if _is_own_folder(folder):
+            return folder
+    return Path(tempfile.mkdtemp(prefix=folder.name))  # somebody else has taken the name
+
+
 def remove_abandoned(parent: str | None = None) -> None:
     """Remove this user's folders of `Scratch` whose processes have ended."""
     for folder in Path(parent or tempfile.gettempdir()).glob(f"{_PREFIX}*"):
