@@ -89,6 +89,7 @@ RESERVED = {
         "run/_unedited/rank.py",
         "reproduce/_examples/train.py",  # a user's script, which the package only copies
         "api/_demo_run/script.py",  # a user's script too
+        "api/_doctor/ddp_script.py",
     ),
     "greenlet": ("_base/fibers.py",),
 }

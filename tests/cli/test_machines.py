@@ -16,11 +16,13 @@ MOONS = "thinwire.testing.toys:Moons"
 HOSTS = '[[hosts]]\nname = "alice"\n[[hosts]]\nname = "bob"\naddress = "10.0.0.2"\n'
 
 
+@pytest.mark.distributed
 def test_a_machine_alone_is_examined_and_written(thinwire, tmp_path):
     code, out, err = thinwire("doctor", "--task", MOONS, "--json", "seen.json")
     kept = json.loads((tmp_path / "seen.json").read_text())
     assert code == kept["exit_code"], out + err
     assert out.startswith("for thinwire share:\n  thinwire ")
+    assert "the compiled kernels load\n  two ranks have taken DDP's step" in out
     assert "\nversions: thinwire " in out
     assert f"rank 0: {kept['ranks'][0]['hostname']}, " in out
 
@@ -31,6 +33,7 @@ def test_what_must_be_fixed_is_exit_code_1(thinwire, monkeypatch):
     assert found is not None
     examination = Examination(ranks=found.ranks, findings=[bad])
     monkeypatch.setattr(doctor, "examine", lambda request: examination)
+    monkeypatch.setattr("thinwire.api._doctor.command.examine_ranks", lambda: ([], []))
     code, out, _ = thinwire("doctor")
     assert code == 1
     assert "fix: a thing" in out

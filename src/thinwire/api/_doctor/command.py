@@ -6,25 +6,32 @@ import os
 from pathlib import Path
 
 from thinwire._base.printing import page
-from thinwire.api._doctor.needs import examine_needs
+from thinwire.api._doctor.needs import Section, examine_needs
+from thinwire.api._doctor.ranks import examine_ranks
 from thinwire.errors import InputError
 from thinwire.measure import doctor
 from thinwire.measure.output import print_line, save_json
+from thinwire.measure.results import Finding
 
 
 def examine_machines(request: doctor.Request, json: Path | None) -> int:
-    """Survey all ranks. A PC by itself begins with what `share` needs. Blocks."""
+    """Survey all ranks. A PC by itself begins with what `share` and `run` need. Blocks."""
     examination = doctor.examine(request)
     if examination is None:
         return 0
     if examination.size == 1:
-        lines, findings = examine_needs(request.interface)
-        print_line(page(), "\n".join([*lines, ""]))
-        examination.findings += findings
+        examination.findings += _shown(examine_needs(request.interface))
+        examination.findings += _shown(examine_ranks())
     doctor.show(examination)
     if json is not None:
         doctor.write_json(examination, json)
     return examination.exit_code
+
+
+def _shown(section: Section) -> list[Finding]:
+    lines, findings = section
+    print_line(page(), "\n".join([*lines, ""]))
+    return findings
 
 
 def examine_share(json: Path | None) -> int:

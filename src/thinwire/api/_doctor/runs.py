@@ -1,4 +1,4 @@
-"""Runs `script.py` by the commands that a user would type. Hosts talk only over loopback."""
+"""Runs the doctor's scripts by a user's commands. Hosts talk only over loopback."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ from thinwire.hosts._cards import Device
 from thinwire.share._record import RECORD, SharedRun
 
 SCRIPT = Path(__file__).with_name("script.py")
+_DDP_SCRIPT = Path(__file__).with_name("ddp_script.py")
 
 _DEADLINE = 300.0
 _LAST_LINES = 15
@@ -59,7 +60,7 @@ class Run:
 
 def run_alone(folder: Path, arguments: Sequence[str], device: Device) -> Run:
     """Train under `python`, in a new folder. Raises a `RunError`. Blocks."""
-    _run_hosts(folder, [SCRIPT.name, *arguments], device.variables, None)
+    _run_hosts(folder, SCRIPT, [SCRIPT.name, *arguments], device.variables, None)
     return Run(**torch.load(folder / "first/result.pt"))
 
 
@@ -80,7 +81,7 @@ def run_shared(
         joiner: The device on which to run `thinwire join`, if any.
     """
     share = ["-m", "thinwire", "share", "--listen", "127.0.0.1:0", "--out", "report", *options]
-    _run_hosts(folder, [*share, SCRIPT.name, *arguments], variables, joiner)
+    _run_hosts(folder, SCRIPT, [*share, SCRIPT.name, *arguments], variables, joiner)
     if not (file := folder / "first/report" / RECORD).exists():
         raise _failure(folder, "share has written no report")
     report = msgspec.json.decode(file.read_bytes(), type=SharedRun)
@@ -94,11 +95,23 @@ def run_shared(
     )
 
 
+def run_two_ranks(folder: Path) -> float:
+    """Train under `run --hosts 2`, and return the weight. Raises a `RunError`. Blocks."""
+    cpu = Device(name="cpu", threads=1)
+    run = ["-m", "thinwire", "run", "--hosts", "2", "--listen", "127.0.0.1:0", "--require-all"]
+    _run_hosts(folder, _DDP_SCRIPT, [*run, _DDP_SCRIPT.name], cpu.variables, cpu)
+    return float(_read(folder / "first/weight.txt"))
+
+
 def _run_hosts(
-    folder: Path, words: Sequence[str], variables: Mapping[str, str], joiner: Device | None
+    folder: Path,
+    script: Path,
+    words: Sequence[str],
+    variables: Mapping[str, str],
+    joiner: Device | None,
 ) -> None:
     (folder / "first").mkdir(parents=True)
-    shutil.copyfile(SCRIPT, folder / "first" / SCRIPT.name)
+    shutil.copyfile(script, folder / "first" / script.name)
     deadline = time.monotonic() + _DEADLINE
     with contextlib.ExitStack() as stack:
         first = stack.enter_context(_start(folder / "first", words, variables))
