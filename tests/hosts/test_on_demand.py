@@ -150,11 +150,39 @@ def test_a_checkpoints_folder_goes_when_rank_0_removes_it_but_this_hosts_own_par
     assert run.end() == ["out/2/own.txt", "out/3/meta.yaml", "out/3/own.txt"]
 
 
-def test_rank_0s_absolute_path_leads_to_the_joiners_copy(run):
+@pytest.mark.parametrize(
+    ("top", "folder"),
+    [
+        ("/no/such/home", "/no/such/home/out/"),
+        ("/no/such/home", "C:/no/such/home/out/"),  # as fsspec makes it on Windows
+        ("C:\\Users\\me", "C:\\Users\\me\\out\\"),
+        ("C:\\Users\\me", "C:/Users/me/out/"),
+        ("C:\\Users\\me", "{here}/C:\\Users\\me\\out\\"),  # and as it does on Linux
+        ("\\\\server\\me", "\\\\server\\me\\out\\"),
+    ],
+)
+def test_rank_0s_absolute_path_leads_to_the_joiners_copy(run, top, folder):
     write(run.first, {"out/best.ckpt": "best"})
-    run.start(top="/no/such/home")
-    assert os.path.exists("/no/such/home/out/best.ckpt")
-    assert Path("/no/such/home/out/best.ckpt").read_text() == "best"
+    run.start(top=top)
+    folder = folder.format(here=run.joiner)
+    assert os.path.exists(folder + "best.ckpt")
+    assert Path(folder + "best.ckpt").read_text() == "best"
+    Path(folder + "rank1.txt").write_text("own")
+    assert run.end() == ["out/best.ckpt", "out/rank1.txt"]
+
+
+def test_a_joiner_inside_the_first_hosts_folder_finds_a_file_by_its_own_path(run):
+    write(run.first, {"out/best.ckpt": "best"})
+    run.start(top=str(run.joiner.parent))
+    assert (run.joiner / "out/best.ckpt").read_text() == "best"
+
+
+def test_a_checkpoint_is_found_where_exists_does_not_call_stat(run, monkeypatch):
+    monkeypatch.setattr(os.path, "exists", lambda path: os.access(path, os.F_OK))  # as on Windows
+    write(run.first, {"out/best.ckpt": "best"})
+    run.start()
+    assert os.path.exists("out/best.ckpt")
+    run.end()
 
 
 def test_safetensors_are_fetched_although_native_code_opens_them(run):

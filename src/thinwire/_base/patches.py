@@ -17,8 +17,10 @@ class Row:
         owner: the dotted name of the class or module.
         names: its attributes, separated by spaces.
         why: completes the sentence "thinwire changes it …".
-        if_missing: what a release without such an attribute causes. "skip" is for names that only
-            some releases have, and whose absence leaves nothing to change.
+        if_missing: what a release without such an attribute causes. "skip" is for a name that
+            thinwire changes only to see a script's call: once it is gone, no script can call it.
+            A name that the library itself calls, or that has an alias, is an error or a warning,
+            since the work would go on unseen under another name.
     """
 
     owner: str
@@ -67,6 +69,7 @@ _TYPED = "to keep the user's answers out of the log"
 _STEP_WRITES = "to notice what a joiner's pass or an evaluation's step writes"
 _OWN_GPU = "to keep TrainingArguments from opening another rank's GPU"
 _JOINERS_FILE = "to fetch a file that a joiner has written"
+_CHECKPOINT = "to fetch the checkpoint that the script opens"
 _ELSEWHERE = "to reach a training in another process"
 
 COLLECTIVES = (
@@ -113,6 +116,11 @@ _DISTRIBUTED = (
     "is_initialized get_backend get_backend_config get_rank get_world_size new_group"
 )
 
+
+def _writers(why: str) -> list[Row]:
+    return [Row(module, names, why, "skip") for module, names in WRITERS.items()]
+
+
 register(
     "From the import of thinwire",
     Row("torch.distributed.rendezvous", "_create_c10d_store", _NETWORK, "warn"),
@@ -153,7 +161,7 @@ register(
 )
 register(
     "With local steps, from the training's start until the model is trained again",
-    *(Row(module, names, "to check which model a file holds") for module, names in WRITERS.items()),
+    *_writers("to check which model a file holds"),
 )
 register(
     "While a method trains inside DDP",
@@ -223,7 +231,7 @@ register(
         "to send a checkpoint to hosts that lack it",
         "warn",
     ),
-    Row("accelerate.Accelerator", "load_state", "to send a checkpoint to hosts that lack it"),
+    Row("accelerate.Accelerator", "load_state", "to send hosts a checkpoint they lack", "skip"),
     Row(
         "lightning.fabric.strategies.Strategy",
         "save_checkpoint load_checkpoint",
@@ -233,15 +241,17 @@ register(
 register(
     "Under `thinwire run`, and in the ranks of `thinwire compare SCRIPT`",
     Row("os", "listdir scandir", "to list a folder in the first host's order"),
-    Row("random", "seed", "to learn whether a script seeds itself"),
-    Row("numpy.random", "seed", "to learn whether a script seeds itself"),
+    Row("glob._StringGlobber", "scandir lstat", "to let Path.glob see the changed `os`", "skip"),
+    Row("random", "seed", "to learn whether a script seeds itself", "skip"),
+    Row("numpy.random", "seed", "to learn whether a script seeds itself", "skip"),
     Row("torch.utils.data.dataset", "randperm", "to have random_split cut alike", "warn"),
     Row("torch.autograd", "backward grad", "to notice a training without torch.optim"),
     Row("transformers.TrainingArguments", "__post_init__", "to train on a host without a GPU"),
     Row("accelerate.utils.memory", "should_reduce_batch_size", "to keep batches equal", "warn"),
-    Row(f"{_LIGHTNING}.Trainer", "predict test validate strategy", "to give whole results"),
+    Row(f"{_LIGHTNING}.Trainer", "predict test validate", "to give whole results", "skip"),
+    Row(f"{_LIGHTNING}.Trainer", "strategy", "to give whole results"),
     Row("torch.utils.data.DataLoader", "__len__", "to count the batches that a rank is assigned"),
-    Row("torch", "load", "to open a checkpoint that holds a scheduler of 0.9.0"),
+    Row("torch", "load", "to open a checkpoint that holds a scheduler of 0.9.0", "skip"),
     Row(
         "torch.utils.data.dataloader._BaseDataLoaderIter",
         "_next_index __next__",
@@ -257,7 +267,8 @@ register(
         "skip",
     ),
     Row(_DDP, "__init__ __call__", "to add the method, and to send only weights that differ"),
-    Row("transformers.Trainer", "train evaluate predict", "to add the callback"),
+    Row("transformers.Trainer", "train evaluate", "to add the callback"),
+    Row("transformers.Trainer", "predict", "to add the callback", "skip"),
     Row(f"{_LIGHTNING}.Trainer", "__init__ fit", "to name the run's ranks, and add the callback"),
     Row("lightning.fabric.Fabric", "__init__", "to name the run's ranks"),
     Row("accelerate.Accelerator", "__init__", "to learn which checkpoint a script loads"),
@@ -267,7 +278,12 @@ register(
     Row("subprocess.Popen", "__init__", _CHILDREN),
     Row("os", "system execv execve", _CHILDREN),
     Row("torch.distributed.rendezvous", "_create_c10d_store", "to stop a child's own group"),
-    Row("torch.multiprocessing", "spawn start_processes", "to refuse ranks without the method"),
+    Row(
+        "torch.multiprocessing",
+        "spawn start_processes",
+        "to refuse the ranks that it starts",
+        "skip",
+    ),
     Row("transformers.TrainingArguments", "__post_init__", "to give a compared run its own folder"),
 )
 register(
@@ -291,27 +307,23 @@ register(
 )
 register(
     "Before the training, in the ranks of `thinwire run --hosts`",
-    Row("torch", "load", "to learn whether all ranks resume"),
-    Row("safetensors.torch", "load_file", "to learn whether all ranks resume"),
+    Row("torch", "load", "to learn whether all ranks resume", "skip"),
+    Row("safetensors.torch", "load_file", "to learn whether all ranks resume", "skip"),
 )
 register(
     "In a joiner's ranks of `thinwire run --hosts`",
     Row("os", "listdir scandir stat lstat", "to show the first host's checkpoints"),
-    *(
-        Row(owner, name, "to fetch the checkpoint that the script opens")
-        for owner, name in (
-            ("builtins", "open"),
-            ("io", "open"),
-            ("torch.jit", "load"),
-            ("safetensors", "safe_open"),
-        )
-    ),
-    *(Row(module, names, "to offer the file to rank 0") for module, names in WRITERS.items()),
+    Row("os.path", "exists isdir isfile", "to show them on Windows too"),
+    Row("builtins", "open", _CHECKPOINT),
+    Row("io", "open", _CHECKPOINT),
+    Row("torch.jit", "load", _CHECKPOINT, "skip"),
+    Row("safetensors", "safe_open", _CHECKPOINT, "skip"),
+    *_writers("to offer the file to rank 0"),
     Row("torch.distributed", COLLECTIVES, "to name the files that the script has written", "skip"),
 )
 register(
     "In rank 0 of `thinwire run --hosts`",
-    *(Row(module, names, "to see if a stopped script saves") for module, names in WRITERS.items()),
+    *_writers("to see if a stopped script saves"),
     Row("torch.distributed", COLLECTIVES, "to learn which files a joiner has written", "skip"),
     Row("os", "stat", _JOINERS_FILE),
     Row("builtins", "open", _JOINERS_FILE),
@@ -330,7 +342,9 @@ register(
 register(
     "In the ranks of a split model",
     Row(_CLIP, "_get_total_norm", "to take the norm over the layers of all ranks"),
-    Row("torch.nn.utils", "get_total_norm", "to take the norm over the layers of all ranks"),
+    Row(
+        "torch.nn.utils", "get_total_norm", "to take the norm over the layers of all ranks", "skip"
+    ),
     Row("torch.GradScaler", "_unscale_grads_", "to skip a step on all ranks together"),
     Row("torch.autograd", "backward", "to send gradients to the stage before"),
     Row("accelerate.PartialState", "__init__", "to train without DDP"),
@@ -342,20 +356,26 @@ register(
         "to train and evaluate a split model",
     ),
     Row("torch.optim.Optimizer", "state_dict", "to save the optimizer's state of all ranks"),
-    Row("transformers.Trainer", "predict", "to give all ranks the predictions"),
-    Row("torch", "save", "to save the weights of all ranks"),
-    Row("safetensors.torch", "save save_file", "to save the weights of all ranks"),
-    Row("torch.distributed", "barrier", "to answer rank 0 while waiting for it"),
+    Row("transformers.Trainer", "predict", "to give all ranks the predictions", "skip"),
+    Row("torch", "save", "to save the weights of all ranks", "skip"),
+    Row("safetensors.torch", "save save_file", "to save the weights of all ranks", "skip"),
+    Row("torch.distributed", "barrier", "to answer rank 0 while waiting for it", "skip"),
     Row("peft.PeftModel", "__init__ save_pretrained", "to save the whole adapter"),
     Row(
         "peft.tuners.tuners_utils.BaseTuner",
-        "inject_adapter _create_and_replace merge_and_unload unload merge_adapter unmerge_adapter",
-        "to add and merge adapters on all ranks together",
+        "inject_adapter _create_and_replace",
+        "to add adapters on all ranks together",
     ),
-    Row("peft.LoraModel", "add_weighted_adapter", "to keep the ranks' random states equal"),
+    Row(
+        "peft.tuners.tuners_utils.BaseTuner",
+        "merge_and_unload unload merge_adapter unmerge_adapter",
+        "to merge adapters on all ranks together",
+        "skip",
+    ),
+    Row("peft.LoraModel", "add_weighted_adapter", "to keep the ranks' random states equal", "skip"),
     Row("transformers.PreTrainedModel", "from_pretrained", "to split the model under --split"),
     Row("transformers.TrainingArguments", "__post_init__", "to choose cuts that suit the batches"),
-    Row("torch.cuda", "set_device", _OWN_GPU),
+    Row("torch.cuda", "set_device", _OWN_GPU, "skip"),
     Row("torch.xpu", "set_device", _OWN_GPU, "skip"),
     Row(
         "transformers.PreTrainedModel",
@@ -367,13 +387,19 @@ register(
 register(
     "Under `thinwire share`",
     Row("torch.nn.Module", "__call__", "to split a call's batch, or to hand the call over"),
-    Row("torch.nn.Module", "to cuda", "to free its own memory if a module doesn't fit the GPU"),
-    Row("torch.cuda", "empty_cache", "to end a waiting backward pass, which holds activations"),
+    Row("torch.nn.Module", "to cuda", "to free its own memory if a module doesn't fit", "skip"),
+    Row(
+        "torch.cuda",
+        "empty_cache",
+        "to end a waiting backward pass, which holds activations",
+        "skip",
+    ),
     Row("torch.nn.Parameter", "grad _grad", "to wait for the gradients of alternating batches"),
     Row(
         "torch.nn.Parameter",
         f"data {WEIGHT_WRITERS}",
         "to end a waiting backward pass before a frozen weight changes",
+        "skip",
     ),
     Row("torch.nn.DataParallel", "parallel_apply", "to check a pass without its dropout"),
     Row("torch.nn.DataParallel", "__init__", "to leave out the GPUs that a joiner doesn't have"),
@@ -385,6 +411,7 @@ register(
         "torch.Tensor",
         "item __bool__ __int__ __float__ __index__",
         "to notice that a divided pass takes a branch which no check has seen",
+        "skip",
     ),
     Row("torch.GradScaler", "scale", "to know the factor of a scaled loss"),
     Row("torch.GradScaler", "step", "to tell its skipped steps from those that the script skips"),
@@ -401,7 +428,7 @@ register(
     ),
     Row("builtins", "open", _STEP_WRITES),
     Row("io", "open", _STEP_WRITES),
-    Row("torch", "save", _STEP_WRITES),
+    Row("torch", "save", _STEP_WRITES, "skip"),
     Row("safetensors.torch", "save_file", _STEP_WRITES, "skip"),
     Row("cv2", "imwrite", _STEP_WRITES, "skip"),
     Row("sys.stdout", "write", _STEP_WRITES, "skip"),
@@ -409,9 +436,9 @@ register(
     *(Row(x.replace(":", "."), names, _STEP_WRITES, "skip") for x, (_, names) in TRACKERS.items()),
     Row("subprocess.Popen", "__init__", _ELSEWHERE),
     Row("os", "system execv execve", _ELSEWHERE),
-    Row("torch.backends.mps", "is_available", "to hide Apple's GPU where `cpu` was chosen"),
-    Row("torch.mps", "device_count", "to hide Apple's GPU where `cpu` was chosen"),
-    Row("torch.xpu", "device_count", "to hide Intel's GPU where `cpu` was chosen"),
+    Row("torch.backends.mps", "is_available", "to hide Apple's GPU where `cpu` was chosen", "skip"),
+    Row("torch.mps", "device_count", "to hide Apple's GPU where `cpu` was chosen", "skip"),
+    Row("torch.xpu", "device_count", "to hide Intel's GPU where `cpu` was chosen", "skip"),
 )
 register(
     "Under `thinwire share --coded`",
@@ -420,7 +447,7 @@ register(
         for layer in ("torch.nn.Linear", "torch.nn.Conv2d", "transformers.pytorch_utils.Conv1D")
     ),
     Row("torch.jit._recursive", "create_script_module", "to fetch weights for an export", "warn"),
-    Row("torch.export", "export", "to fetch weights for an export", "warn"),
+    Row("torch.export", "export", "to fetch weights for an export", "skip"),
 )
 register(
     "Under `thinwire share --devices`, until the training begins",
@@ -448,12 +475,17 @@ register(
         "to simulate DistributedDataParallel",
     ),
     Row("torch.autograd", "backward grad", "to charge virtual time"),
-    Row("torch.cuda", "graph CUDAGraph make_graphed_callables", "to refuse what can't be timed"),
+    Row(
+        "torch.cuda",
+        "graph CUDAGraph make_graphed_callables",
+        "to refuse what can't be timed",
+        "skip",
+    ),
 )
 register(
     "While a model is described, or a method is checked",
-    Row("torch", "autocast", "to run a model without weights"),
-    Row("torch.amp", "autocast", "to run a model without weights"),
+    Row("torch", "autocast", "to run a model without weights", "skip"),
+    Row("torch.amp", "autocast", "to run a model without weights", "skip"),
     Row("transformers.PreTrainedModel", "from_pretrained", "to build a model without weights"),
     Row("time", "sleep", "to refuse a method that sleeps"),
 )

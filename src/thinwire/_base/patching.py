@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import glob
 import inspect
 import os
 import pkgutil
@@ -22,7 +23,7 @@ import weakref
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import compress, filterfalse
-from types import ModuleType
+from types import BuiltinFunctionType, ModuleType
 from typing import Any, TypeAlias
 
 from thinwire._base.patches import row_of
@@ -101,6 +102,8 @@ def patch(target: str, around: Callable[..., Any], *, on: Any = None, needs: str
     applied = Patch(owner, name)
     if owner is None:
         return applied
+    if owner is os:
+        _let_glob_follow(name)
     declared = inspect.getattr_static(owner, name) if isinstance(owner, type) else None
     kind = type(declared) if isinstance(declared, classmethod | staticmethod) else None
     plain = getattr(owner, name).__func__ if kind is classmethod else getattr(owner, name)
@@ -110,6 +113,13 @@ def patch(target: str, around: Callable[..., Any], *, on: Any = None, needs: str
         return plain(*args, **kwargs) if applied.undone else around(plain, *args, **kwargs)
 
     return applied.apply(kind(wrapper) if kind else wrapper)
+
+
+def _let_glob_follow(name: str) -> None:
+    """`Path.glob` of Python 3.13 keeps the functions of `os` that it has found at its import."""
+    kept = getattr(getattr(glob, "_StringGlobber", None), name, None)
+    if isinstance(kept, BuiltinFunctionType):
+        patch(f"glob._StringGlobber.{name}", lambda _, path: getattr(os, name)(path))
 
 
 def substitute(target: str, value: Any, *, on: Any = None) -> Patch:

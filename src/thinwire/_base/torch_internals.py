@@ -27,6 +27,9 @@ from thinwire.errors import InputError
 
 BEFORE_2_7 = torch.__version__.startswith("2.6.")
 
+SCRIPTED: tuple[type, ...] = tuple(filter(None, [getattr(torch.jit, "ScriptModule", None)]))
+"""For `isinstance`. TorchScript is being removed from torch, and 2.16 has only its classes left."""
+
 CLIP = "torch.nn.utils.clip_grad._group_tensors_by_device_and_dtype"
 NEXT_BATCH = "torch.utils.data.dataloader._BaseDataLoaderIter.__next__"
 NEXT_INDICES = "torch.utils.data.dataloader._BaseDataLoaderIter._next_index"
@@ -374,7 +377,7 @@ def may_be_compiled(module: nn.Module) -> bool:
     """Whether a module is compiled or scripted, or that can't be told."""
     wrapper = type(module).__name__ == "OptimizedModule"
     in_place = getattr(module, "_compiled_call_impl", True) is not None
-    return wrapper or in_place or isinstance(module, torch.jit.ScriptModule)
+    return wrapper or in_place or isinstance(module, SCRIPTED)
 
 
 def behind_trace(module: nn.Module) -> nn.Module | None:
@@ -384,7 +387,7 @@ def behind_trace(module: nn.Module) -> nn.Module | None:
 
 def scripted_attributes(module: nn.Module) -> dict[str, Any]:
     """A scripted module's mode and attributes, which lie in C++. Any other module has none."""
-    if not isinstance(module, torch.jit.RecursiveScriptModule):  # pyright: ignore[reportPrivateImportUsage]
+    if not isinstance(module, getattr(torch.jit, "RecursiveScriptModule", ())):
         return {}
     listed = require("_C._jit_debug_module_iterators", "share a scripted module")(module._c)
     tables = ("named_children", "named_parameters", "named_buffers")

@@ -103,7 +103,9 @@ class Router:
             home = "torch.nn" if kind in (nn.Linear, nn.Conv2d) else "transformers.pytorch_utils"
             target = f"{home}.{kind.__name__}.forward"
             self._patches.enter_context(patch(target, self._forward, on=kind))
-        for target in ("torch.jit._recursive.create_script_module", "torch.export.export"):
+        self._patches.enter_context(patch("torch.export.export", self._export))
+        if hasattr(torch.jit, "script"):  # torch 2.16 has no TorchScript
+            target = "torch.jit._recursive.create_script_module"
             self._patches.enter_context(patch(target, self._export))
 
     def _export(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -145,7 +147,7 @@ class Router:
         self, plain: Callable[..., Any], layer: nn.Module, *args: Any, **kwargs: Any
     ) -> Any:
         # A recorded graph would have the workers' product as a constant.
-        recording = torch.compiler.is_compiling() or torch.jit.is_tracing()  # pyright: ignore[reportPrivateImportUsage]
+        recording = torch.compiler.is_compiling() or getattr(torch.jit, "is_tracing", bool)()
         twin = None if recording or self.paused else self.twins.get(layer)
         if twin is None or kwargs or len(args) != 1 or not twin.fits(layer, args[0]):
             return plain(layer, *args, **kwargs)

@@ -393,7 +393,7 @@ def _no_autocast_on_meta() -> Iterator[None]:
     Rotary embeddings of many language models switch autocast off for the device they find; torch
     knows none of that name.
     """
-    original = torch.autocast
+    original = torch.amp.autocast
 
     def autocast(device_type: str, *args: Any, **kwargs: Any) -> Any:
         if device_type == "meta":

@@ -17,7 +17,7 @@ from torch import nn
 from torch.utils.data import BatchSampler, DistributedSampler
 
 from thinwire._backend.estimates import repeating_for_lost
-from thinwire._base.torch_internals import may_be_compiled, tree_leaves
+from thinwire._base.torch_internals import SCRIPTED, may_be_compiled, tree_leaves
 from thinwire.loop.base._frames import variables_of
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._model_hooks import add_forward_pre_hook
@@ -252,6 +252,6 @@ def watch_reshaping(
     if any(map(may_be_compiled, modules)):  # a compiler would trace the hooks of its layers
         modules = [model]
     for module in modules:
-        if not isinstance(module, torch.jit.ScriptModule):
+        if not isinstance(module, SCRIPTED):
             undo.callback(add_forward_pre_hook(module, check, with_kwargs=True))
     return undo

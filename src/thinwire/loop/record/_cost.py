@@ -18,7 +18,7 @@ from torch import nn
 
 from thinwire._base.fibers import inside_backward
 from thinwire._base.operations import FlopCount, Inputs
-from thinwire._base.torch_internals import tree_leaves
+from thinwire._base.torch_internals import SCRIPTED, tree_leaves
 from thinwire.loop.observer._calls import Forward
 from thinwire.loop.observer._model_hooks import add_forward_hook, add_forward_pre_hook
 from thinwire.wire.base import Work
@@ -132,7 +132,7 @@ class ForwardCost:
         if not self._watches_parts:
             self._watches_parts = True
             for module in list(self._model.modules())[1:]:
-                if not isinstance(module, torch.jit.ScriptModule):
+                if not isinstance(module, SCRIPTED):
                     self._watch(module)
 
     def _before(self, module: nn.Module, args: Any, kwargs: Any) -> None:

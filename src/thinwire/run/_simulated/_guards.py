@@ -223,7 +223,7 @@ def install(session: Session) -> None:
     substitute("torch.multiprocessing.spawn", spawn)
     graph = _refuser(session, "a CUDA graph", _WHY_GRAPH)
     for name in ("graph", "CUDAGraph"):  # classes, which libraries name in annotations
-        refused = type(name, (getattr(torch.cuda, name),), {"__new__": graph})
+        refused = type(name, (getattr(torch.cuda, name, object),), {"__new__": graph})
         substitute(f"torch.cuda.{name}", refused)
     substitute("torch.cuda.make_graphed_callables", graph)
 

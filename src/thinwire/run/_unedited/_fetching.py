@@ -18,6 +18,7 @@ what may go (`hosts/_files/on_demand.py`).
 from __future__ import annotations
 
 import contextlib
+import genericpath
 import hashlib
 import io
 import os
@@ -109,7 +110,9 @@ class FirstHostsFiles:
         self._began = start.stat().st_mtime_ns
         self._top = Path(os.fsdecode(start.read_bytes()))
         self._prefix = os.path.join(self._top, "")
-        self._first_prefix = layout.top.replace("\\", "/").rstrip("/") + "/"
+        self._first_prefix = _with_slashes(layout.top)
+        # Two hosts on one machine: this host's own paths then begin as the first host's do.
+        self._lies_in_first = self._name_on_first(self._prefix) is not None
         self._is_users_folder = not (self._top / RECEIVED).exists()
         self._lock = threading.Lock()
         self._thread = threading.local()
@@ -133,6 +136,8 @@ class FirstHostsFiles:
             undo.callback(patch_os(name, self._list))
         for name in ("stat", "lstat"):
             undo.callback(patch_os(name, self._stat))
+        for name in ("exists", "isdir", "isfile"):  # Windows has its own, which don't call os.stat
+            undo.callback(substitute(f"os.path.{name}", getattr(genericpath, name)))
         for module in ("builtins", "io"):
             undo.callback(patch(f"{module}.open", self._open))
             sys.modules[module].open.__module__ = module  # so that a pool can pickle it
@@ -198,7 +203,7 @@ class FirstHostsFiles:
         return plain(self._before_reading(f), *args, **kwargs)
 
     def _patch_safetensors(self, module: Any) -> None:
-        plain = module.safe_open
+        plain: Any = getattr(module, "safe_open", None)
         before_reading = self._before_reading
 
         class SafeOpen:  # libraries name it in annotations, where a function would fail
@@ -225,7 +230,8 @@ class FirstHostsFiles:
         """Returns the path that the script is to write to."""
         if (file := self._local(path, may_be_hidden=True)) is None:
             return path
-        if not os.access(os.path.dirname(os.path.abspath(path)), os.F_OK):
+        folder = os.path.dirname(os.path.abspath(_with_slashes(os.fspath(path))))
+        if not os.access(folder, os.F_OK):
             with self._asking():
                 file.parent.mkdir(parents=True, exist_ok=True)
                 self._in_vain.clear()  # rank 0 has made that folder, so it has news
@@ -245,12 +251,12 @@ class FirstHostsFiles:
         if not isinstance(path, str | os.PathLike) or not isinstance(text := os.fspath(path), str):
             return None
         absolute = os.path.join(os.path.abspath(text), "")
-        theirs = text.replace("\\", "/") + "/"
-        if absolute.startswith(self._prefix):
+        is_own = absolute.startswith(self._prefix)
+        theirs = None if is_own and self._lies_in_first else self._name_on_first(text)
+        if theirs is not None and not os.access(text, os.F_OK):
+            name = theirs
+        elif is_own:
             name = absolute[len(self._prefix) :]
-        elif theirs.startswith(self._first_prefix) and not os.access(text, os.F_OK):
-            # Lightning gives all ranks rank 0's absolute path.
-            name = theirs[len(self._first_prefix) :]
         else:
             return None
         if re.search(r"(^|[/\\])(\.\.|__pycache__|site-packages)|\0", name):
@@ -258,6 +264,17 @@ class FirstHostsFiles:
         if not may_be_hidden and re.search(r"(^|[/\\])\.", name):
             return None
         return self._top / name
+
+    def _name_on_first(self, path: str) -> str | None:
+        """What follows the first host's folder. Lightning gives all ranks rank 0's absolute paths.
+
+        Another system takes such a path for a relative one, and a library that makes it absolute
+        puts the working folder or a drive before it.
+        """
+        start, top, name = _with_slashes(path).partition(self._first_prefix)
+        if top and (re.fullmatch(r"([A-Za-z]:)?", start) or start == _with_slashes(os.getcwd())):
+            return name
+        return None
 
     def _instead(self, path: Any, local: Path) -> str:
         """The local path, if the script has given the first host's and something lies there."""
@@ -552,6 +569,11 @@ class FirstHostsFiles:
         # A forked worker must neither use nor close its parent's connection.
         self._parents_store = self._store
         self._store = None
+
+
+def _with_slashes(path: str) -> str:
+    """A path of any system, with slashes between its names and at its end."""
+    return path.replace("\\", "/").rstrip("/") + "/"
 
 
 def script_calls() -> bool:

@@ -13,6 +13,7 @@ import torch
 from torch import nn
 
 from thinwire._base.patching import Patch, patch
+from thinwire._base.torch_internals import SCRIPTED
 from thinwire.share._script.modules import unwrapped
 from thinwire.share._script.state import State
 from thinwire.share._script.trees import tensors_of, with_tensors
@@ -103,7 +104,7 @@ class _OnOneDevice(nn.DataParallel):
 
 def _replica(module: Any, has_own_buffers: bool) -> Any:
     """Shares the weights. As in torch, only the first chunk's writes into buffers last."""
-    if module is None or isinstance(module, torch.jit.ScriptModule):
+    if module is None or isinstance(module, SCRIPTED):
         return module
     replica = object.__new__(type(module))
     attributes = vars(replica)

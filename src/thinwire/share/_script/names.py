@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import torch
 from torch import nn
 
+from thinwire._base.torch_internals import SCRIPTED
 from thinwire.share._script.modules import unwrapped
 
 
@@ -19,7 +19,7 @@ def model_name(model: nn.Module) -> str:
     'Sequential'
     """
     model = unwrapped(model)
-    if isinstance(model, torch.jit.ScriptModule):
+    if isinstance(model, SCRIPTED):
         return str(model.original_name)
     children = dict(nn.Module.named_children(model))
     # Fabric holds a compiled model twice, with and without the compiler's wrapper.

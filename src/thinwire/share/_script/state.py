@@ -20,7 +20,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from thinwire._base.torch_internals import BatchNorm, scripted_attributes
+from thinwire._base.torch_internals import SCRIPTED, BatchNorm, scripted_attributes
 from thinwire.share._script.adapters import with_adapters
 from thinwire.share._script.bulk import all_equal, shape_of
 from thinwire.share._script.libraries import attributes_of, slots_of
@@ -40,7 +40,7 @@ from thinwire.share._script.placeholders import original_of
 from thinwire.share._script.reading import HOOKS, OUTSIDE, Reading
 from thinwire.share._script.trees import plain_data
 
-_BY_ATTRIBUTE = type | types.CellType | torch.jit.ScriptModule
+_BY_ATTRIBUTE = (type, types.CellType, *SCRIPTED)
 """Holders that have no table to write to."""
 
 _USUAL_THRESHOLD = 10
@@ -138,7 +138,7 @@ class State(Reading):
             holder = next((table for table in tables if key in table), vars(holder))
         elif slot := slots_of(type(holder)).get(key):
             return slot.__delete__(holder) if value is Absent else slot.__set__(holder, value)
-        elif not isinstance(holder, dict | list | _BY_ATTRIBUTE):
+        elif not isinstance(holder, (dict, list, *_BY_ATTRIBUTE)):
             holder = getattr(holder, "__dict__", {})
         if isinstance(holder, list):
             holder[key : key + 1] = [] if value is Absent else [value]

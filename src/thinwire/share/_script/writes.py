@@ -44,7 +44,8 @@ class FrozenWrites:
         self._thread = this_thread()
         if self._patches or not state.frozen:
             return
-        values: dict[str, Any] = {name: _wrapped(self, name) for name in WEIGHT_WRITERS.split()}
+        names = [name for name in WEIGHT_WRITERS.split() if hasattr(torch.Tensor, name)]
+        values: dict[str, Any] = {name: _wrapped(self, name) for name in names}
         values["data"] = property(self._get_data, self._set_data)
         self._patches = [
             substitute(f"torch.nn.Parameter.{name}", value, on=nn.Parameter)
