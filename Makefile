@@ -47,7 +47,7 @@ DOCS_OF ?= af6bbbb6
 VERSION_TESTS ?= tests/test_docs.py tests/share tests/split tests/integrations tests/run/test_unedited.py \
 	-k "not test_docs or (commands_of_a_page and tutorials)"
 
-.PHONY: help install demo demo-share compare test test-all test-rest test-cuda test-share test-oldest test-old-share test-old-docs test-windows unit lint check format docs site figures bench clean
+.PHONY: help install demo demo-share compare test test-all test-rest test-cuda test-share test-newest test-oldest test-old-share test-old-docs test-windows unit lint check format docs site figures bench clean
 .DEFAULT_GOAL := help
 
 help: ## this list
@@ -78,6 +78,16 @@ test-cuda: $(READY) ## the tests marked device: on real GPUs if there are some, 
 
 test-share: $(READY) ## only the tests of share, join and demo; ARGS="-k devices" chooses among them
 	$(PYTEST) $(SHARED) -r fEs tests/share tests/hosts $(ARGS)
+
+# The package is installed as a user installs it, and not in place. Its kernels are compiled first,
+# or each of the tests' processes would compile them.
+test-newest: OTHER_VENV = build/newest
+test-newest: ## the main jobs on the newest torch and frameworks, without our pins; VERSIONS="torch==2.15.*" for others
+	$(MAKE_OTHER_VENV)
+	$(UV_PIP) --upgrade --reinstall-package thinwire '.[frameworks,examples]' \
+		pytest pytest-xdist pytest-timeout $(foreach version,$(VERSIONS),'$(version)')
+	$(TEST_ENV) $(OTHER_VENV)/bin/python -c 'from thinwire.compress._native import load_all; load_all()'
+	$(TEST_ENV) $(OTHER_VENV)/bin/python -m pytest $(SHARED) -r fEs @tests/newest.txt $(ARGS)
 
 test-oldest: ## tutorials, frameworks and splits on the oldest versions allowed; VERSIONS="torch==2.11.*" for others
 	$(MAKE_OTHER_VENV)
