@@ -399,13 +399,16 @@ def test_data_that_speak_of_keys_are_sent(project):
     assert (sent(bundle), bundle.remarks) == (sorted([*NO_KEYS, "t.py"]), [])
 
 
-def test_tokens_in_the_program_are_pointed_out_and_not_repeated(project):
+def test_tokens_in_the_program_are_refused_and_not_repeated(project):
     project({"t.py": "import lab.used", "a.yaml": "hub_token: made-up", "lab/__init__.py": ""})
     project({"lab/used.py": repr(TOKEN), "lab/unused.py": repr(TOKEN), "lab/secrets.py": ""})
-    stays, warning = make_bundle(["t.py", "a.yaml", f"--login={TOKEN}"]).remarks
+    with pytest.raises(
+        InputError, match=r"in the argument --login, a.yaml, lab/used.py, "
+    ) as error:
+        make_bundle(["t.py", "a.yaml", f"--login={TOKEN}"])
+    assert TOKEN not in str(error.value)
+    (stays,) = make_bundle(["t.py", "a.yaml"], ["a.yaml", "lab/used.py"]).remarks
     assert stays.endswith("--send adds it): lab/secrets.py, lab/unused.py")
-    assert "in the argument --login, a.yaml, lab/used.py, and each joiner gets it" in warning
-    assert TOKEN not in warning
 
 
 IMAGES = [f"data/images/{n} a.jpg" for n in range(5)]

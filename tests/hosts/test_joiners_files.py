@@ -20,6 +20,9 @@ for epoch in (1, 2):
     for name in (f"score{rank}.txt", "same.txt"):
         with open(name, "w") as file:
             file.write(f"{epoch} of {rank}")
+    if rank == 1:
+        with open("login.yaml", "w") as file:
+            file.write("password: made-up")
     dist.barrier()
     if epoch == 2:
         dist.destroy_process_group()  # the joiner's script then ends first
@@ -28,6 +31,10 @@ for epoch in (1, 2):
         mean = torch.load(f"{folder[0]}/1.pt").double().mean().item()
         print("read", mean, open("score1.txt").read(), open("same.txt").read())
         shutil.rmtree(folder[0])
+        try:
+            open("login.yaml")
+        except PermissionError as error:
+            print(error)
     if epoch == 1:
         dist.barrier()
 """
@@ -41,4 +48,6 @@ def test_rank_0_reads_the_newest_parts_that_a_joiner_has_written_and_keeps_its_o
     b.join(a.host("--method", "ssgd", "t.py"))
     a.ends_with(0, "read 2.0 1 of 1 1 of 0\n")
     assert "read 3.0 2 of 1 2 of 0\n" in a.output
-    b.ends_with(0, "")
+    assert "has written login.yaml, and keeps it" in a.output
+    assert not (a.folder / "login.yaml").exists()
+    b.ends_with(0, "not sent to the first host (a key or token): login.yaml")

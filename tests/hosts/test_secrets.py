@@ -1,13 +1,17 @@
 """What counts as a secret, and what becomes of its file. All values are made up."""
 
+import io
 import json
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from thinwire.hosts._files.bundle import make_bundle
+from thinwire.errors import InputError
+from thinwire.hosts._files.bundle import make_bundle, refuse_secrets
 from thinwire.hosts._files.file_list import FileList
 from thinwire.hosts._files.leftovers import leftovers_in, removed_here
+from thinwire.hosts._files.sending import _send_file
 
 HEX = "3f9a0c71d2e84b56a1c09e7f5b2d4c8e6a7b1f03"
 MIXED = "madeUp7Hq2xLm9Pz4Rt8VwKd"
@@ -99,24 +103,84 @@ def test_data_tokenizers_and_digests_are_no_secrets(project, name):
     assert (name in sent(bundle), bundle.withheld, bundle.remarks) == (True, [], [])
 
 
-def test_a_module_of_settings_stays_and_the_program_goes_with_a_warning(project):
+def test_a_module_of_settings_stays_and_the_program_goes_only_by_name(project):
     secret = f"API_KEY = '{MIXED}'\n"
     code = f"{secret}def load(): ..."
     project({"t.py": f"import config, model, my_keys\n{secret}", "config.py": secret})
     project({"model.py": code, "my_keys.py": code})
     for command in (["t.py"], ["-m", "t"]):
-        bundle = make_bundle(command)
-        assert (sent(bundle), bundle.withheld) == (
-            ["model.py", "t.py"],
-            ["config.py", "my_keys.py"],
-        )
-        assert "stand in t.py, model.py, and" in bundle.remarks[-1]
+        with pytest.raises(InputError, match=r"by --send model\.py --send t\.py$"):
+            make_bundle(command)
+        bundle = make_bundle(command, ["model.py", "t.py"])
+        assert sent(bundle) == ["model.py", "t.py"]
+        assert bundle.withheld == ["config.py", "my_keys.py"]
 
 
-def test_a_large_module_goes_with_its_package(project):
-    module = "def call():\n    'As in call(api_key=\"made-up\").'\n" + "# more\n" * 3000
-    project({"t.py": "import lab", "lab/__init__.py": "", "lab/client.py": module})
-    assert "lab/client.py" in sent(make_bundle(["t.py"]))
+def notebook(source, printed=""):
+    outputs = [{"output_type": "stream", "text": [printed]}]
+    return json.dumps({"cells": [{"cell_type": "code", "source": [source], "outputs": outputs}]})
+
+
+LOGIN = f'login("hf_{MIXED}madeUp7Hq2")\n'
+PROGRAMS = {
+    "t.py": ("t.py", {"t.py": LOGIN}),
+    "large.py": ("large.py", {"large.py": "# more\n" * 200_000 + LOGIN}),
+    "t.ipynb": ("t.ipynb", {"t.ipynb": notebook(LOGIN)}),
+    "main.py": ("-m main", {"main.py": LOGIN}),
+    "hub.py": ("t.py", {"t.py": "import hub", "hub.py": f"def enter():\n    {LOGIN}"}),
+    "a.yaml": ("t.py --config=a.yaml", {"t.py": "", "a.yaml": SECRETS["db.yaml"]}),
+    "a.json": ("t.py a.json", {"t.py": "", "a.json": SECRETS["app.json"]}),
+}
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_a_program_with_a_secret_is_refused_unless_send_names_that_very_file(project, name):
+    line, files = PROGRAMS[name]
+    project(files)
+    command = line.split()
+    for send in ([], ["."], [f"*{Path(name).suffix}"]):
+        for check in (
+            partial(make_bundle, command, send),
+            partial(make_bundle, command, send, for_ranks=True),
+            partial(refuse_secrets, command, send, follows_imports=True),
+        ):
+            with pytest.raises(InputError, match=f"password in {name}, .* by --send {name}$"):
+                check()
+    refuse_secrets(command, [name], follows_imports=True)
+    assert name in sent(make_bundle(command, [name]))
+    assert sent(make_bundle(command, files=False)) == []
+
+
+@pytest.mark.parametrize("words", ["--hub_token made-up", "db.password=madeup", LOGIN])
+def test_a_secret_among_the_arguments_is_never_sent(project, words):
+    project({"t.py": ""})
+    command = ["t.py", *words.split()]
+    with pytest.raises(InputError, match=r"in the argument.* give --no-send"):
+        make_bundle(command, ["t.py"])
+    assert make_bundle(command, files=False).command == []
+
+
+def test_a_notebook_goes_without_the_token_that_a_cell_has_printed(project):
+    project({"t.ipynb": notebook("print(1)", LOGIN)})
+    refuse_secrets(["t.ipynb"], [], follows_imports=False)
+    (content,) = make_bundle(["t.ipynb"]).sources
+    assert (b"print(1)" in content, MIXED.encode() in content) == (True, False)
+
+
+def test_large_code_with_a_secret_does_not_go_with_its_package_or_folder(project):
+    code = f"def enter():\n    {LOGIN}" + "# more\n" * 3000
+    project({"t.py": "import lab", "lab/__init__.py": "", "lab/client.py": code})
+    project({"d/old.ipynb": notebook(code), "d/run.sh": code})
+    assert sent(make_bundle(["t.py", "d"])) == ["lab/__init__.py", "t.py"]
+
+
+def test_a_file_that_gets_a_secret_after_it_was_listed_is_not_written_to_the_link(project):
+    project({"t.py": "# " * 40})
+    bundle = make_bundle(["t.py"])
+    project({"t.py": LOGIN})
+    link = io.BytesIO()
+    _send_file(link, bundle.files[0], bundle.sources[0], 0)
+    assert link.getvalue() == bytes(80)
 
 
 def test_a_joiner_hears_only_of_the_secrets_that_the_program_leads_to(project):

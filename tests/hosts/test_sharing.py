@@ -128,12 +128,15 @@ def test_secrets_stay_and_the_copies_that_a_joiner_is_told_to_put_in_their_place
     assert {name: (b.received / name).read_text() for name in own} == own
 
 
-def test_what_the_command_gives_away_or_cannot_send_is_told_before_the_invitation(pc):
+def test_what_the_command_would_give_away_or_cannot_send_is_refused_before_the_invitation(pc):
     a = pc("a")
     a.write({"t.py": "", ".env": "", "a.yaml": "hub_token: made-up"})
     a.start("share", "--send", ".env", "t.py").ends_with(2, "put a copy into each joiner's folder")
-    a.share("t.py", "a.yaml", "--password", "made-up")
-    assert "stand in the argument --password, a.yaml, and" in a.output.partition("thinwire join")[0]
+    a.start("share", "t.py", "a.yaml", "--password", "made-up")
+    a.ends_with(2, "password in the argument --password, a.yaml, which")
+    assert "thinwire join" not in a.output
+    a.write({"t.py": "import hub", "hub.py": "def enter(password='made-up'): ..."})
+    a.start("share", "--hosts", 2, "t.py").ends_with(2, "by --send hub.py")
 
 
 def test_files_that_cannot_be_sent_do_not_end_the_training(pc):

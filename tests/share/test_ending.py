@@ -229,7 +229,7 @@ def test_a_failing_script_has_pythons_traceback_and_a_report_that_says_so(tmp_pa
             pc.write({"train.py": SCRIPTS[name]})
         alone._program = []
         alone.start("train.py").ends_with(1)
-        words = ["--parts", "1:1", "--out", "run", "train.py", "--lr", "3", "--api_key", "made-up"]
+        words = ["--parts", "1:1", "--out", "run", "train.py", "--lr", "3", "--api_key", "none"]
         joiner.join(first.share(*words))
         first.ends_with(1, "the script failed with")
     finally:

@@ -7,6 +7,7 @@ So a part of a name proves nothing, and neither does a random-looking value alon
 from __future__ import annotations
 
 import codecs
+import os
 import re
 from collections import defaultdict
 from collections.abc import Iterator
@@ -18,7 +19,11 @@ _SETTINGS = (".yaml", ".yml", ".toml", ".ini", ".cfg", ".conf", ".properties", "
 _CODE = (".py", ".ipynb")
 _TABLES = (".jsonl", ".ndjson", ".csv", ".tsv")
 
-_MAX_SEARCHED = {".json": 64 << 10, **dict.fromkeys([*_SETTINGS, ".py"], 1 << 20)}
+_MAX_SEARCHED = {
+    ".json": 64 << 10,
+    ".ipynb": 16 << 20,  # its pictures make it large
+    **dict.fromkeys([*_SETTINGS, ".py", ".sh"], 1 << 20),
+}
 _MAX_OTHER = 16 << 10
 """Bytes up to which a file is searched, by its ending. A larger one is data."""
 
@@ -115,19 +120,22 @@ def is_key_file(path: Path, size: int, *, is_program: bool = False) -> bool:
     Args:
         path: a regular file.
         size: its bytes.
-        is_program: whether it is the run's code or settings, which a token doesn't keep back.
+        is_program: whether it is the run's code or settings, which the caller searches for tokens.
     """
     name = path.name.lower()
-    if size > _MAX_SEARCHED.get(path.suffix.lower(), _MAX_OTHER):
+    if not is_searched(path, size):
         return name.endswith(".kdbx")
     if size <= _MAX_OTHER and has_key_name(path):
         return True
     text = text_of(path.read_bytes())
     if size <= _MAX_OTHER and _PRIVATE_KEY.search(text):
         return True
-    # A package may load a large module by its name, and a key in one is mostly an example.
-    is_program |= size > _MAX_OTHER and name.endswith(".py") and "def " in text
     return (not is_program or suggests_secret(name)) and holds_secret(text, name)
+
+
+def is_searched(path: Path, size: int) -> bool:
+    """Whether a file of this ending and size is searched for secrets."""
+    return size <= _MAX_SEARCHED.get(path.suffix.lower(), _MAX_OTHER)
 
 
 def has_key_name(path: Path) -> bool:
@@ -176,6 +184,11 @@ def is_secret_setting(name: str, value: str, in_data: bool = False) -> bool:
         return False
     is_position = re.fullmatch(r"[0-9a-f-]+", value) or re.search("page|next", name)
     return not (in_data and name.endswith("token") and is_position)
+
+
+def is_secret_argument(option: str, value: str) -> bool:
+    """Whether a word of a command line is a token or a password, and no file that holds one."""
+    return (is_secret_setting(option, value) or holds_secret(value)) and not os.path.exists(value)
 
 
 def suggests_secret(name: str) -> bool:

@@ -29,7 +29,7 @@ from thinwire._base.system.commands import (
 from thinwire._base.system.shell import command_line
 from thinwire.errors import InputError, ThinwireError
 from thinwire.hosts._cards import read_devices as read_devices
-from thinwire.hosts._files.bundle import check_at_start
+from thinwire.hosts._files.bundle import check_at_start, refuse_secrets
 from thinwire.hosts._files.listing import counted
 from thinwire.hosts._meeting.lobby import Lobby
 from thinwire.hosts._share.children import Children
@@ -86,9 +86,11 @@ def prepare_sharing(request: Inviting) -> Callable[[], None]:
     if (words := outside_command(request.command)) is None:
         Program.of(request.command).check()
     if request.send is not None and not request.coded:
-        warnings = check_at_start(request.command, request.send)
-        for warning in [] if words else warnings:  # no joiner gets a shell script
-            say(warning)  # before anybody can join
+        check_at_start(request.send)
+        # This PC's other devices need no files, and no joiner gets a shell script.
+        if settings.hosts > len(request.devices) and not words:
+            # Reading all modules delays the start, unless the run waits for a joiner anyway.
+            refuse_secrets(request.command, request.send, follows_imports=settings.hosts > 1)
     log.start("share", code_version(), say)
     request = replace(request, log_file=log.path())
     return _SharedRun(request, request.lobby(), _Outside(words=words) if words else None).begin

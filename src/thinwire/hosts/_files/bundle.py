@@ -16,7 +16,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from thinwire._base.observing import tell
-from thinwire._base.secrets import holds_secret, is_secret_setting, suggests_secret, text_of
+from thinwire._base.printing import printable
+from thinwire._base.secrets import holds_secret, is_secret_argument, suggests_secret, text_of
+from thinwire._base.system.shell import command_line
 from thinwire.errors import InputError
 from thinwire.hosts._files.checkpoints import holds, is_checkpoint, is_weights
 from thinwire.hosts._files.companions import OPENED_UNSEEN, SAMPLE, with_companions
@@ -89,7 +91,7 @@ class Bundle:
         files: what is sent.
         sources: for each file its path here, or its bytes if paths in it were rewritten.
         packages: what the program imports.
-        remarks: lines on what is not sent, and on tokens that are.
+        remarks: lines on what is not sent.
         withheld: The files that the program seems to need, and that stay here for a secret.
         folders: those that the program expects to exist, although no file in them is sent.
         import_folders: those of the working folder that this Python has on its path.
@@ -156,8 +158,8 @@ def make_bundle(
             script read first, so what its code names is sent. Checkpoints follow on demand.
 
     Raises:
-        InputError: the program or something of `send` may not be sent, a file can't be read, or
-            there is too much.
+        InputError: the program or something of `send` may not be sent, the program holds a
+            secret, a file can't be read, or there is too much.
     """
     if odd := [word for word in command if not is_text(word)]:
         raise InputError(f"the argument {odd[0]!r} is not valid text, so it can't be sent")
@@ -168,22 +170,22 @@ def make_bundle(
         raise InputError(f"{error.filename} can't be read to be sent: {error.strerror}") from None
 
 
-def check_at_start(command: Sequence[str], send: Sequence[str]) -> list[str]:
-    """What can be told before a run whose files are listed later. Follows no import.
-
-    Returns:
-        A warning if the script, its arguments or their settings hold a token.
-
-    Raises:
-        InputError: something of `send` is missing, or is never sent.
-    """
+def check_at_start(send: Sequence[str]) -> None:
+    """Raise an InputError if something of `send` is missing, or is never sent."""
     collector = _Collector(Selection(Path.cwd()), with_files=True, is_early=True)
     for text in send:
         if not re.search("[*?]", text):  # the script may yet make a pattern's files
             collector.check_asked(text)
+
+
+def refuse_secrets(command: Sequence[str], send: Sequence[str], follows_imports: bool) -> None:
+    """Raise now what `make_bundle` would raise later, if the program holds a secret.
+
+    Without `follows_imports`, only the script, its arguments and their settings are searched.
+    """
+    collector = _Collector(Selection(Path.cwd()), with_files=True, is_early=True)
     with contextlib.suppress(OSError):  # the list will name that file
-        return collector.first_warning(command)
-    return []
+        collector.check_program(command, send, follows_imports)
 
 
 class _Collector:
@@ -212,7 +214,7 @@ class _Collector:
         self._rewritten: dict[Path, bytes | None] = {}
         self._doubtful: dict[Path, None] = {}
         self._written: list[Path] = []
-        self._tokens: dict[str, None] = {}
+        self._secret_arguments: dict[str, None] = {}
         self._is_named = True  # whether the command leads to the values that are being read
 
     def collect(
@@ -256,6 +258,7 @@ class _Collector:
             self._add_named(command[len(program) :])
         named = named_in_code(self._imports.texts, selection)
         self._add_package_data(named)
+        self._refuse_secrets(filter(self._is_sent, self._program_files()), send)
         names = sorted(selection.files)
         if selection.size > _SLOW_BYTES or len(names) > _SLOW_FILES:
             tell(f"reading {len(names):,} files, {format_size(selection.size)}, for their digests")
@@ -268,10 +271,7 @@ class _Collector:
             files=list(map(described, names, sources)),
             sources=sources,
             packages=self._packages(command),
-            remarks=[
-                *remarks.lines,
-                *self._token_warning(filter(self._is_sent, self._read_files())),
-            ],
+            remarks=remarks.lines,
             withheld=self._withheld(),
             folders=self._folders(named),
             import_folders=list(map(selection.name_of, on_path)),
@@ -318,13 +318,20 @@ class _Collector:
             if not self._selection.send_adds(path):
                 raise self._never_sent(f"--send {text}", path)
 
-    def first_warning(self, command: Sequence[str]) -> list[str]:
+    def check_program(
+        self, command: Sequence[str], send: Sequence[str], follows_imports: bool
+    ) -> None:
         selection = self._selection
-        list(self._arguments(command[1:]))
         script = selection.absolute(command[0])
-        settings = [file for file in sorted(selection.program) if not selection.why_not(file)]
-        is_script = script.suffix == ".py" and os.path.isfile(script)
-        return self._token_warning([*([script] if is_script else []), *settings])
+        selection.released.add(script)
+        self._strip_notebook(script)
+        if follows_imports:
+            with contextlib.suppress(InputError):  # Python itself says what is wrong with a script
+                self._program(command)
+        selection.program.update(self._imports.imported - self._imports.plain)
+        list(self._arguments(command[1:]))
+        files = filter(os.path.isfile, {script, *selection.program})
+        self._refuse_secrets([file for file in files if not selection.why_not(file)], send)
 
     def _never_sent(self, given: str, path: Path) -> InputError:
         advice = f"Copy what the other machines need to a visible place in {self._root}"
@@ -371,8 +378,8 @@ class _Collector:
     def _is_sent(self, file: Path) -> bool:
         return self._selection.name_of(file) in self._selection.files
 
-    def _read_files(self) -> list[Path]:
-        return [*self._imports.files, *self._rewritten]
+    def _program_files(self) -> set[Path]:
+        return {*self._imports.files, *self._rewritten, *self._selection.program}
 
     def _add_read(self, read: Sequence[Path]) -> None:
         selection = self._selection
@@ -504,14 +511,17 @@ class _Collector:
         # Scripts put the folders above them on sys.path by hand, or rely on PYTHONPATH.
         above = [folder for folder in script.parents if folder.is_relative_to(self._root)]
         self._roots = list(dict.fromkeys([script.parent, *above, *self._roots]))
-        if script.suffix.lower() == ".ipynb":
-            self._rewritten[script] = _without_outputs(script)
+        self._strip_notebook(script)
         self._imports.read(script, self._roots)
         if script.parent != self._root and self._imports_from_root():
             self._on_path.append(self._root)
         if self._for_ranks:
             self._follow_imports_up()
         return [self._selection.relative_name(script)]
+
+    def _strip_notebook(self, script: Path) -> None:
+        if script.suffix.lower() == ".ipynb":
+            self._rewritten[script] = _without_outputs(script)
 
     def _imports_from_root(self) -> bool:
         """Whether the program relies on this Python to find modules of the working folder."""
@@ -555,9 +565,8 @@ class _Collector:
 
     def _value(self, key: str, text: str, file: Path | None = None) -> str:
         """Note what a value of an argument or a file names. Returns it as the joiner needs it."""
-        is_secret = file is None and (is_secret_setting(key, text) or holds_secret(text))
-        if is_secret and not os.path.exists(text):
-            self._tokens[f"the argument {key.rstrip('=')}".strip()] = None
+        if file is None and is_secret_argument(key, text):
+            self._secret_arguments[f"the argument {key.rstrip('=')}".strip()] = None
         if not text or len(text) > 1024 or re.search(r"[\0\n]|://", text):
             return text
         if _TRACKER_KEY.search(key) and text.isidentifier():
@@ -688,16 +697,28 @@ class _Collector:
         names = {self._selection.name_of(folder) for folder in folders if os.path.isdir(folder)}
         return sorted(name for name in names if is_text(name) and not re.search(r"(^|/)\.", name))
 
-    def _token_warning(self, files: Iterable[Path]) -> list[str]:
-        for file in sorted(files, key=lambda file: file.suffix == ".py"):
-            if _holds_secret(self._rewritten.get(file) or file.read_bytes(), file.name):
-                self._tokens[self._selection.shown(file)] = None
-        if not self._tokens:
-            return []
-        return [
-            f"warning: a token or password seems to stand in {some(list(self._tokens), 12)}, and "
-            "each joiner gets it. To keep it here, use an environment variable such as HF_TOKEN"
+    def _refuse_secrets(self, files: Iterable[Path], send: Sequence[str]) -> None:
+        """A joiner can't do without the program, so a secret in it keeps all files here.
+
+        A copy without the value would be another program, which might compute something else.
+        """
+        selection = self._selection
+        names = [
+            selection.shown(file)
+            for file in sorted(set(files) - set(map(selection.absolute, send)))
+            if _holds_secret(self._rewritten.get(file) or file.read_bytes(), file.name)
         ]
+        if not (places := [*self._secret_arguments, *names]):
+            return
+        other_way = "give --no-send, and start each joiner with its own script and arguments"
+        if not self._secret_arguments:
+            words = [word for name in names for word in ("--send", name)]
+            other_way = f"let each joiner have it by {printable(command_line(words), lines=False)}"
+        raise InputError(
+            f"there seems to be a token or password in {some(places, 12)}, which joiners would "
+            "get. Take it from an environment variable such as HF_TOKEN, since variables are not "
+            f"sent. Or {other_way}"
+        )
 
 
 @functools.lru_cache(maxsize=1024)

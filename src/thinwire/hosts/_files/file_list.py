@@ -156,9 +156,9 @@ class FileList:
             return self._bundle
 
     def _has_become_secret(self, file: Path) -> bool:
-        command, send, _ = self._request
+        _, send, _ = self._request
         selection = Selection(self.root)
-        selection.released.update(map(selection.absolute, [command[0], *(send or ())]))
+        selection.released.update(map(selection.absolute, send or ()))
         return selection.is_secret(file)
 
     def _announce(self, bundle: Bundle) -> None:

@@ -56,7 +56,8 @@ class Selection:
         asked: what `--send` gives. It may lie behind a link, in a cache or inside the output.
         read: the files that the script has read, which may lie inside the output.
         released: the files that are sent even if they are keys.
-        program: the run's code and settings, which are sent even if they hold a token.
+        program: the run's code and settings. A token in them doesn't leave them out, since a joiner
+            can't do without them. `make_bundle` refuses the whole list instead.
     """
 
     def __init__(self, root: Path, working_folder: str = ""):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
 import re
@@ -12,6 +13,7 @@ from pathlib import Path
 
 from thinwire._base.observing import explain
 from thinwire._base.printing import printable
+from thinwire._base.secrets import is_searched
 from thinwire._base.system.names import unstorable
 from thinwire.hosts._channel import PIECE, Channel, EndedError, transferring
 from thinwire.hosts._files.bundle import Bundle
@@ -123,6 +125,8 @@ def hand_out(
 
 def _send_file(channel: Channel, file: File, source: Path | bytes, offset: int) -> None:
     """Exactly the announced number of bytes go. If the file has changed, its digest shows it."""
+    if isinstance(source, Path) and is_searched(source, file.size):
+        source = _as_listed(file, source)
     if isinstance(source, bytes):
         channel.write(source[offset:])
         return
@@ -138,6 +142,15 @@ def _send_file(channel: Channel, file: File, source: Path | bytes, offset: int) 
     while left:
         channel.write(bytes(size := min(left, PIECE)))
         left -= size
+
+
+def _as_listed(file: File, source: Path) -> bytes:
+    """The file's bytes, or zeros if they have changed. Nobody has searched those for a secret."""
+    with contextlib.suppress(OSError), source.open("rb") as stream:
+        content = stream.read(file.size)
+        if hashlib.sha256(content).hexdigest() == file.digest:
+            return content
+    return bytes(file.size)
 
 
 def _project(folder: Path) -> str:

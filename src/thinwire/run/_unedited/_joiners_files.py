@@ -22,6 +22,7 @@ from typing import Any
 from thinwire._base import clock, log
 from thinwire._base.observing import explain, tell
 from thinwire._base.patching import patch
+from thinwire._base.secrets import is_key_file
 from thinwire._base.system.files import replace
 from thinwire.loop.interface import Collective, Listener, observer
 from thinwire.run._unedited._fetching import FirstHostsFiles, script_calls
@@ -41,6 +42,9 @@ _LINGER = 10.0
 
 _MAX_PAUSE = 0.5
 """Seconds between a joiner's looks for questions, each of which crosses the slow link."""
+
+_WITHHELD = b"-"
+"""The answer for a file that holds a secret."""
 
 _PIECE = 1 << 20
 _PATIENCE = 120.0
@@ -114,12 +118,17 @@ class WrittenFiles:
             answer(self._connect(), self._topic, self._piece, self._ending, _MAX_PAUSE)
 
     def _piece(self, question: list[Any]) -> bytes:
-        """A piece behind a "+", or nothing if the script has removed the file."""
+        """A piece behind a "+", nothing if the script has removed the file, or `_WITHHELD`."""
         name, offset = question
         self._stays_until = time.monotonic() + _LINGER
-        with contextlib.suppress(OSError, KeyError), open(self._named[name], "rb") as stream:
-            stream.seek(offset)
-            return b"+" + stream.read(_PIECE)
+        with contextlib.suppress(OSError, KeyError):
+            file = self._named[name]
+            if is_key_file(file, file.stat().st_size):
+                tell(f"not sent to the first host (a key or token): {name}")
+                return _WITHHELD
+            with open(file, "rb") as stream:
+                stream.seek(offset)
+                return b"+" + stream.read(_PIECE)
         return b""
 
 
@@ -211,6 +220,12 @@ class JoinersFiles:
                     reply = ask(self._store, topic, [name, stream.tell()], _PATIENCE)
                     if reply is None:
                         raise RuntimeError("its script has ended")
+                    if reply == _WITHHELD:
+                        self._offers[file] = (topic, name)  # or the next read gets an old copy
+                        raise PermissionError(
+                            f"a joiner has written {name}, and keeps it, since it seems to hold a "
+                            "token or password"
+                        )
                     if not reply:
                         return
                     if stream.write(reply[1:]) < _PIECE:
