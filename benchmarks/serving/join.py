@@ -98,7 +98,7 @@ def fine_tune(asked: argparse.Namespace, flags: list[str], kills: Any, tester: A
             audit(host)
             join = "join", net.address(0), "--keys", worker_key
             words = join if host else (*serve, "--wait-for=2")
-            command(*words, LORA, "--", *flags, f"--output_dir=adapter{host}")
+            command(*words, LORA, *flags, f"--output_dir=adapter{host}")
 
         def start(host: int) -> BaseProcess:
             return lab.fork(be, host, core=host - 1 if host else None)

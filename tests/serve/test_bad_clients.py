@@ -7,6 +7,8 @@ import http.client
 import io
 import math
 import socket
+import ssl
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -14,7 +16,7 @@ from msgspec.structs import replace
 from rich.console import Console
 
 from thinwire.errors import InputError
-from thinwire.serve import connection, log, shard
+from thinwire.serve import connection, handshake, log, shard
 from thinwire.serve.connection import Connection, encode
 from thinwire.serve.handshake import dial
 from thinwire.serve.job import describe, trusted
@@ -187,7 +189,7 @@ def test_tls_accepts_only_its_own_certificate_and_no_downgrade(lab):
     lab.keys = keys
     assert lab.push(lab.link())
     other = read_keys(new_keys(lab.folder / "other")[1])
-    for pem, words in (("", "uses TLS"), (other.pem, "certificate is not")):
+    for pem, words in (("", "has key files"), (other.pem, "certificate is not")):
         with pytest.raises(RefusedError, match=words):
             dial(lab.address, Keys(keys.token, pem), 120)
     server.close()
@@ -195,10 +197,57 @@ def test_tls_accepts_only_its_own_certificate_and_no_downgrade(lab):
         lab.server()
     lab.keys = Keys(keys.token)
     lab.server()
-    with pytest.raises(RefusedError, match="does not use TLS"):
+    with pytest.raises(RefusedError, match="has no key files"):
         dial(lab.address, keys, 120)
     with pytest.raises(InputError, match="already holds keys"):
         new_keys(lab.folder / "keys")
+
+
+def seem_remote(monkeypatch, lab, *sides):
+    """These sides take the other one for another machine."""
+
+    def is_local(sock):
+        return ("server" if sock.getsockname() == lab.address else "worker") not in sides
+
+    monkeypatch.setattr(handshake, "_is_local", is_local)
+
+
+@pytest.mark.parametrize("sides", ["", "server", "worker", "server worker"])
+def test_a_token_gives_tls_if_either_side_sees_another_machine(lab, monkeypatch, sides):
+    seem_remote(monkeypatch, lab, *sides.split())
+    lab.server()
+    assert isinstance(lab.raw().socket, ssl.SSLSocket) == bool(sides)
+    worker = lab.link()
+    before = worker.fetch()[1][1]
+    assert torch.equal(lab.push(worker)[1][1], before - 1)
+    with pytest.raises(RefusedError, match="wrong token"):
+        dial(lab.address, Keys("another token, just as long"), 120)
+
+
+@pytest.mark.parametrize(
+    ("address", "is_local"),
+    [("127.0.1.1", True), ("::ffff:127.0.0.1", True), ("10.0.0.2", False), ("fe80::2%lo", False)],
+)
+def test_only_loopback_counts_as_this_machine(address, is_local):
+    assert handshake._is_local(SimpleNamespace(getpeername=lambda: (address, 1))) == is_local
+
+
+def test_a_plain_connection_from_another_machine_is_refused(lab, monkeypatch):
+    seem_remote(monkeypatch, lab, "server")
+    lab.server()
+    end, challenge = stranger(lab)
+    end.send(Proof("0" * 32, lab.keys.sign("worker", challenge.nonce, "0" * 32)))
+    lab.wait_for_line("another machine must have TLS")
+    with pytest.raises((RefusedError, ConnectionError)):
+        end.receive(Proof)
+
+
+def test_the_token_counts_only_with_the_certificate_that_the_server_has_shown(lab, monkeypatch):
+    seem_remote(monkeypatch, lab, "server")
+    lab.server()
+    monkeypatch.setattr(handshake, "fingerprint_of", lambda _: b"another certificate")
+    with pytest.raises(RefusedError, match="wrong token"):
+        dial(lab.address, lab.keys, 120)
 
 
 def test_a_worker_refuses_a_server_without_the_token(lab):

@@ -60,7 +60,7 @@ def frame(message, *tensors: torch.Tensor) -> bytes:
 
 def test_the_layout_of_a_frame():
     assert frame(Refusal("x"), torch.ones(1)) == (
-        b'TWS\x03\x1f\x00\x01{"type":"Refusal","reason":"x"}'
+        b'TWS\x04\x1f\x00\x01{"type":"Refusal","reason":"x"}'
         + bytes.fromhex(
             "0400000000000000 7477010500000000ffffffff01000000 0000010000000000 0000803f"
         )
@@ -86,7 +86,7 @@ def test_a_slow_link_may_take_many_timeouts_and_its_sender_is_kept_waiting(parse
 def test_deep_nesting_is_refused(parse):
     text = b'{"a":' + b"[" * 60000
     with pytest.raises(ProtocolError, match="malformed"):
-        parse(Scripted(struct.pack("<3sBHB", b"TWS", 3, len(text), 0) + text))
+        parse(Scripted(struct.pack("<3sBHB", b"TWS", 4, len(text), 0) + text))
 
 
 def test_fuzzed_frames_are_parsed_within_the_limit_or_refused(parse):

@@ -91,13 +91,14 @@ def write(lab, loop, name="train.py"):
     (lab.folder / name).write_text(SCRIPT.replace("LOOP", loop))
 
 
-def serve(lab, *words):
+def serve(lab, *words, arguments=()):
     options = f"--listen {lab.address} --out run --keys token --page off --timeout 120"
-    return lab.process("thinwire", "serve", "train.py", *options.split(), *words)
+    return lab.process("thinwire", "serve", *options.split(), *words, "train.py", *arguments)
 
 
-def join(lab, *words):
-    return lab.process("thinwire", "join", str(lab.address), "train.py", "--keys", "token", *words)
+def join(lab, *arguments, options=()):
+    words = "join", str(lab.address), "--keys", "token", *options
+    return lab.process("thinwire", *words, "train.py", *arguments)
 
 
 def end(lab, *processes, code=0):
@@ -121,7 +122,7 @@ def test_workers_share_the_epochs_and_wrong_ones_are_refused(lab):
     write(lab, EPOCHS)
     server, first = serve(lab, "--wait-for", "2"), join(lab, "a.pt")
     for word, cause in {"wolf": "vocabulary", "wide": "shape of '2.weight'"}.items():
-        end(lab, join(lab, "no.pt", word, "--own-data"), code=2)
+        end(lab, join(lab, "no.pt", word, options=["--own-data"]), code=2)
         lab.wait_for_line(cause, 2)  # on worker and server
     end(lab, join(lab, "b.pt", "base"), first, server)
     (a, seen_a), (b, seen_b) = torch.load("a.pt"), torch.load("b.pt")
@@ -147,7 +148,7 @@ def test_a_late_joiner_has_the_runs_epoch_also_after_a_restart(lab):
     end(lab, join(lab, "no.pt", "dies"), code=9)
     server.terminate()
     end(lab, server, code=130)
-    end(lab, serve(lab, "base"), code=2)
+    end(lab, serve(lab, arguments=["base"]), code=2)
     lab.wait_for_line("holds a run with frozen weights")
     end(lab, join(lab, "a.pt"), serve(lab))
     assert [lr for _, lr in torch.load("a.pt")[1][3:]] == [0.05, 0.025] + [0.0125] * 24

@@ -306,11 +306,11 @@ def reserved_address():
 def served(script: str, resume: bool) -> list[float]:
     Path("train.py").write_text(script)
     token = {"THINWIRE_TOKEN": "0" * 32}
-    serve = "serve train.py --out run --page off --timeout 300"
+    serve = "serve --out run --page off --timeout 300"
     with (
         reserved_address() as address,
-        started(f"{serve} --listen {address}", DIES="", **token) as server,
-        started(f"join {address} train.py --name w", DIES="" if resume else "1", **token) as worker,
+        started(f"{serve} --listen {address} train.py", DIES="", **token) as server,
+        started(f"join {address} --name w train.py", DIES="" if resume else "1", **token) as worker,
     ):
         assert worker.wait(400) == (0 if resume else 9)
         if not resume:

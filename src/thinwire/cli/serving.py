@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 from pathlib import Path
 from typing import Annotated
@@ -27,8 +26,6 @@ __all__ = ["add_to"]
 
 _DEVICES = "cpu, cuda, cuda:1, xpu or mps. A script may take 'all'. Default: the first accelerator."
 _FOR_TASKS = ("task", "data", "seed", "shards", "shard")
-_BEFORE_SCRIPT = ("yes", "stay", "processes", "send", "no_send", "address", "verbose")
-"""Options that are the verb's only before the script, since a script may have the same."""
 _FOR_RUNS = ("address", "script", "yes", "name", "stay", "verbose")
 _RUNS = {Kind.RUN: ("run --hosts", "processes"), Kind.SHARE: ("share", "device", "patience")}
 """The command that prints an invitation of this kind, and the further options of its joiners."""
@@ -38,7 +35,7 @@ _Script = Annotated[
     typer.Argument(
         metavar="[SCRIPT [ARGS]...]",
         help="A script, or -m and a module, that uses Transformers' Trainer or calls "
-        "tw.distribute. Without one, a task is trained.",
+        "tw.distribute. All that follows it is the script's. Without one, a task is trained.",
         show_default=False,
     ),
 ]
@@ -51,7 +48,7 @@ def add_to(app: typer.Typer) -> None:
 
 
 class _ScriptCommand(TyperCommand):
-    """Divides the words after a script between the script and the verb."""
+    """All that follows a script on the command line belongs to the script."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """See click."""
@@ -60,17 +57,10 @@ class _ScriptCommand(TyperCommand):
         if start is None:
             return super().parse_args(ctx, args)
         end = start + 1 + (args[start] == "-m")
-        before, script, after = args[:start], args[start:end], args[end:]
-        if self._has_options_after(before, script[0], after):
-            taken = _words_taken([x for x in options if x.name not in _FOR_TASKS + _BEFORE_SCRIPT])
-            while after and after[0] != "--":
-                count = _length(after[0], taken)
-                if count > len(after):
-                    raise click.UsageError(f"Option '{after[0]}' requires an argument.", ctx)
-                (before if count else script).extend(after[: count or 1])
-                after = after[count or 1 :]
-        script += after[after[:1] == ["--"] :]
-        return super().parse_args(ctx, [*before, "--", *script])
+        arguments = args[end:]
+        if arguments[:1] == ["--"]:  # the usual separator, which a script would misread
+            del arguments[0]
+        return super().parse_args(ctx, [*args[:start], "--", *args[start:end], *arguments])
 
     def _find_script(self, args: list[str], taken: dict[str, int]) -> int | None:
         """Where the script or -m stands; None without one, and after -- or an unknown option."""
@@ -85,23 +75,6 @@ class _ScriptCommand(TyperCommand):
             else:
                 return index
         return None
-
-    def _has_options_after(self, before: list[str], script: str, after: list[str]) -> bool:
-        """Whether the verb's options may follow the script, as they always could for a script with
-        thinwire's line. All that follows a module or an unedited script is the script's."""
-        if script == "-m" or any(map(_invites_to_run, before)):
-            return False
-        if {"--", "--keys", "--listen"} & {word.partition("=")[0] for word in after}:
-            return True
-        if self.name == "serve" and "--method" not in [word.partition("=")[0] for word in before]:
-            return True
-        with contextlib.suppress(OSError):
-            return b"thinwire" in Path(script).read_bytes()
-        return True
-
-
-def _invites_to_run(word: str) -> bool:
-    return is_invitation(word) and Invitation.parse(word).kind in _RUNS
 
 
 def _words_taken(options: list[click.Parameter]) -> dict[str, int]:
@@ -315,7 +288,8 @@ def join(
         list[str] | None,
         typer.Argument(
             metavar="[SCRIPT [ARGS]...]",
-            help="Your own copy of the script, or -m and a module. With it, no file is fetched.",
+            help="Your own copy of the script, or -m and a module. With it, no file is fetched. "
+            "All that follows it is the script's.",
             show_default=False,
         ),
     ] = None,

@@ -4,7 +4,7 @@ A frame, little endian::
 
     offset  size  field
     0       3     "TWS"
-    3       1     version of the protocol, 3
+    3       1     version of the protocol, 4
     4       2     J, bytes of JSON
     6       1     n, number of tensors
     7       J     one message of `protocol`
@@ -40,7 +40,7 @@ M = TypeVar("M", bound=AnyMessage)
 MIN_RATE = 1000
 """Bytes a second that a message must average, apart from one timeout."""
 
-_MAGIC, _VERSION = b"TWS", 3
+_MAGIC, _VERSION = b"TWS", 4
 _HEAD = struct.Struct("<3sBHB")
 _ALIVE = b"\0"
 _PIECE = 1 << 16

@@ -11,6 +11,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -24,6 +25,7 @@ from thinwire._base.devices import choose_device
 from thinwire._base.folders import claim_folder
 from thinwire._base.interrupts import interrupted_once
 from thinwire._base.observing import LastingStream
+from thinwire._base.secrets import is_secret_argument
 from thinwire._base.system.files import allow_open_files
 from thinwire._base.system.shell import command_line, quote
 from thinwire._base.system.sockets import FIREWALL_NOTE
@@ -201,8 +203,8 @@ def _keys(path: Path | None) -> Keys:
         return read_keys(path)
     if (keys := keys_from_environment()) is None:
         raise InputError(
-            f"a token is needed: give --keys FILE or set {_TOKEN}. A server prints its key file "
-            "at startup; thinwire serve --new-keys FOLDER makes new keys"
+            f"a token is needed: set {_TOKEN}, or give --keys FILE before any script. A server "
+            "prints its key file at startup; thinwire serve --new-keys FOLDER makes new keys"
         )
     return keys
 
@@ -256,7 +258,8 @@ def _serve(request: Serving, setup: AbstractSetup, worker: ClientSettings | None
             page = LivePage(request.page, keys, server.status)
             stack.callback(page.close)
             lines.append(f"  watch:  http://{_reachable(page.address)}{page.path}")
-        say("\n".join([*lines, f"  resume: the same command with --out {quote(str(out))}"]))
+        place = " before the script" if request.script else ""
+        say("\n".join([*lines, f"  resume: the same command with --out {quote(str(out))}{place}"]))
         stack.enter_context(_showing(server, console))
         if worker is None:
             server.run()
@@ -294,9 +297,15 @@ def _worker_options(request: Serving, job: Job) -> list[str]:
     return words + (["--data", request.data] if request.data else [])
 
 
-def _script_words(script: Sequence[str]) -> list[str]:
-    has_options = "-m" not in script[:1] and any(word.startswith("-") for word in script)
-    return [*script[:1], *["--"] * has_options, *script[1:]]
+def _without_secrets(words: Sequence[str]) -> list[str]:
+    """The invitation's line is passed on to others, who must fill in their own."""
+    shown = []
+    for before, word in pairwise(["", *words]):
+        pair = re.fullmatch(r"([-+]*[\w.-]+=)(.*)", word, re.S)
+        prefix, value = pair.groups() if pair else ("", word)
+        is_secret = not value.startswith("--") and is_secret_argument(prefix or before, value)
+        shown.append(f"{prefix}..." if is_secret else word)
+    return shown
 
 
 def _invitation_lines(request: Serving, job: Job, address: Address, keys: Keys) -> list[str]:
@@ -304,7 +313,7 @@ def _invitation_lines(request: Serving, job: Job, address: Address, keys: Keys) 
     invitation, files = Invitation.to(address, keys, request.addresses, kind), request.files
     words = ["thinwire", "join", str(invitation), *_worker_options(request, job)]
     if files is None or not files.sends:
-        words += _script_words(request.script)
+        words += _without_secrets(request.script)
     return [
         *(f"  {line}" for line in (files.lines if files else ())),
         f"  port:   a firewall must let in TCP port {address.port}",
@@ -321,7 +330,7 @@ def _directions(
     words = ["thinwire", "join", ",".join(map(str, addresses))]
     if key_file is not None:
         words += ["--keys", str(key_file.with_name("worker.key") if keys.pem else key_file)]
-    words += [*_worker_options(request, job), *_script_words(request.script)]
+    words += [*_worker_options(request, job), *request.script]
     train = [f"{key} {job.train[key]}" for key in _SHOWN if job.train]
     if not train:
         known = setup.plan.steps < ENDLESS
@@ -334,10 +343,7 @@ def _directions(
     if host in ("localhost", "::1") or host.startswith("127."):
         how = "for this machine only (--listen 0.0.0.0 admits others)"
     else:
-        plain = "UNENCRYPTED (--new-keys makes keys for TLS)"
-        if request.invites:
-            plain = "with TLS for invited workers, UNENCRYPTED for those with the token"
-        how = "with TLS" if keys.pem else plain
+        how = "with TLS"
     return [
         f"serving {server.status().title} at {server.address}, {how}",
         f"  train:  {', '.join(train)}",

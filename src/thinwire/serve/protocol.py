@@ -104,10 +104,17 @@ class Refusal(_Message, frozen=True):
 
 
 class Challenge(_Message, frozen=True):
-    """The only message that is never encrypted; `tls` says whether the rest is."""
+    """The only message that is never encrypted.
+
+    Attributes:
+        nonce: for the proofs of the token.
+        tls: whether the server has key files, whose certificate the caller must know.
+        is_local: whether the call seems to come from the server's machine, and may stay plain.
+    """
 
     nonce: _Id
     tls: bool
+    is_local: bool
 
 
 class Proof(_Message, frozen=True):

@@ -37,7 +37,8 @@ _LIMITING = 0.1
 
 
 @functools.cache
-def _identity() -> tuple[ssl.SSLContext, bytes]:
+def own_identity() -> tuple[ssl.SSLContext, bytes]:
+    """The context that answers with this process's certificate, and its fingerprint."""
     keys = make_keys()
     context = keys.server_tls()
     assert context is not None
@@ -47,7 +48,7 @@ def _identity() -> tuple[ssl.SSLContext, bytes]:
 
 def own_fingerprint() -> bytes:
     """The fingerprint of this process's certificate."""
-    return _identity()[1]
+    return own_identity()[1]
 
 
 class _Cost:
@@ -108,7 +109,7 @@ class EncryptedSocket(socket.socket):
 
     def answer(self, timeout: float) -> None:
         """The listener's side of `call`."""
-        self._tls = _identity()[0].wrap_bio(self._incoming, self._outgoing, server_side=True)
+        self._tls = own_identity()[0].wrap_bio(self._incoming, self._outgoing, server_side=True)
         self._shake_hands(timeout)
 
     def without_tls(self) -> socket.socket:
