@@ -105,6 +105,23 @@ class HomeNetwork:
         self._run("router", f"echo {int(packets)} > /proc/sys/net/ipv4/ip_forward")
 
 
+class Cable(HomeNetwork):
+    """Two hosts that can call each other, at `OUTSIDE` and `ROUTER`."""
+
+    def __init__(self):
+        self._names = {role: f"pcs{os.getpid()}{role}" for role in ("outside", "router")}
+        self.hosts = {OUTSIDE: self._prefix("outside"), ROUTER: self._prefix("router")}
+
+    def _build(self):
+        for name in self._names.values():
+            subprocess.run(["ip", "netns", "add", name], check=True)
+        self._run("router", f"ip link add eth0 type veth peer eth0 netns {self._names['outside']}")
+        for role, address in (("outside", OUTSIDE), ("router", ROUTER)):
+            self._run(
+                role, f"ip addr add {address}/24 dev eth0; ip link set eth0 up; ip link set lo up"
+            )
+
+
 class MappedPort(HomeNetwork):
     """Three hosts as at a provider of GPUs. Every call vanishes, but for one to the router's
     `port`, which leads to the first host's default port. `hosts` start a command on each."""

@@ -16,8 +16,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+import home_network
 import pytest
 
+from thinwire.cli import running
 from thinwire.errors import InputError
 from thinwire.run._ssh._supervisor import _below
 from thinwire.run._ssh.launch import (
@@ -332,7 +334,9 @@ def test_output_is_gathered_line_by_line_and_labelled(fake):
     assert done.code == 0
     assert sorted(done.out.splitlines())[:2] == ["[alice] 20%", "[alice] a b it's me"]
     assert "[bo]    /" in done.out  # a line without an end counts too
-    assert done.err == "[bo]    oops\n"
+    plain, oops = done.err.splitlines()
+    assert re.match("launch: the tensors have TLS.* store stay plain.* --no-tls", plain)
+    assert oops == "[bo]    oops"
 
 
 @pytest.mark.distributed
@@ -558,6 +562,79 @@ def test_two_hosts_of_one_machine_meet_through_torchrun(tmp_path, reserved_port)
     assert "[alice] rank 2: " in out.getvalue()
     assert "[alice] link 1-2: " in out.getvalue()
     assert (tmp_path / "seen.json").exists()
+
+
+UNEDITED = """
+import os, socket, struct, torch, torch.distributed as dist
+
+# What is given to the system is what travels. gloo sends past Python, so its name is checked.
+readable = []
+def watched(name):
+    def send(sock, data, *more):
+        pieces = data if name == "sendmsg" else [data]
+        readable.extend(x for x in pieces if 8 * struct.pack("f", 0.12345) in bytes(x))
+        return getattr(socket.SocketType, name)(sock, data, *more)
+    setattr(socket.socket, name, send)
+for name in ("send", "sendall", "sendmsg"):
+    watched(name)
+
+is_restarted = os.path.exists("failed")
+meeting = f"file://{os.getcwd()}/store" if is_restarted else "env://"
+dist.init_process_group("gloo", meeting, rank=int(os.environ["RANK"]), world_size=2)
+weights = torch.full([300], 0.12345 if dist.get_rank() == 0 else 0.0)
+dist.broadcast(weights, 0)
+assert weights[-1] == 0.12345
+print(dist.group.WORLD.name(), "readable" if readable else "hidden", flush=True)
+dist.barrier()
+if dist.get_rank() == 1 and not is_restarted:
+    open("failed", "w").close()
+    os._exit(3)
+dist.barrier()
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+@pytest.mark.usefixtures("_ssh")
+@pytest.mark.skipif(not home_network.is_possible(with_nft=False), reason="needs root and ip")
+def test_a_script_without_thinwire_is_encrypted_also_after_an_elastic_restart(tmp_path):
+    (tmp_path / "train.py").write_text(UNEDITED)
+    out, err = io.StringIO(), io.StringIO()
+    with home_network.Cable() as network:
+        machines = []
+        for name, (address, prefix) in zip("ab", network.hosts.items(), strict=True):
+            python = tmp_path / f"python-{name}"
+            python.write_text(f'#!/bin/sh\nexec {shlex.join([*prefix, sys.executable])} "$@"\n')
+            python.chmod(0o755)
+            place = {"python": str(python), "workdir": str(tmp_path)}
+            machines.append(Machine(name=name, address=address, ssh=name, **place))
+        elastic = Elastic(min_hosts=2, max_restarts=1)
+        code = run_over_ssh(Hosts(machines=tuple(machines)), ["train.py"], None, out, err, elastic)
+    assert code == 0, err.getvalue()
+    lines = sorted(out.getvalue().splitlines())
+    assert lines == ["[a] thinwire hidden"] * 2 + ["[b] thinwire hidden"] * 2
+
+
+def test_no_tls_is_refused_where_nothing_would_be_encrypted():
+    with pytest.raises(InputError, match="no effect without --ssh"):
+        running.launch(Path("hosts.toml"), ["train.py"], no_tls=True)
+
+
+@pytest.mark.distributed
+@pytest.mark.parametrize(
+    ("names", "tls", "is_encrypted"), [("ab", True, True), ("ab", False, False), ("a", True, False)]
+)
+def test_a_ranks_python_begins_with_thinwire_only_if_hosts_encrypt(fake, names, tls, is_encrypted):
+    rank = "import sys; print('thinwire' in sys.modules)"
+    code = (
+        "print(os.environ['THINWIRE_TLS'] == '1', end=' ', flush=True)\n"
+        f"subprocess.run([sys.executable, '-c', {rank!r}], env=os.environ | {{'RANK': '0'}})"
+    )
+    out, err = io.StringIO(), io.StringIO()
+    assert run_over_ssh(fake(**dict.fromkeys(names, code)), ["t.py"], QUICK, out, err, tls=tls) == 0
+    assert f"[a] {is_encrypted} {is_encrypted}\n" in out.getvalue()
+    assert ("TLS" in err.getvalue()) == is_encrypted
 
 
 def free_port() -> int:

@@ -366,6 +366,7 @@ _LAUNCH_OPTIONS = (
     "--elastic",
     "--min-hosts",
     "--max-restarts",
+    "--no-tls",
 )
 
 
@@ -415,6 +416,14 @@ def launch(
             min=1, help="With --elastic, how often each host may restart the script. Default: 20."
         ),
     ] = None,
+    no_tls: Annotated[
+        bool,
+        typer.Option(
+            "--no-tls",
+            help="With --ssh, don't encrypt the tensors, and let the script keep gloo or NCCL. It "
+            "is for a fast network that you trust.",
+        ),
+    ] = False,
 ) -> int:
     """Start a script on several machines over ssh, or print each machine's torchrun command.
 
@@ -430,6 +439,8 @@ def launch(
     the hosts file gives python and workdir, and this machine needs no ssh server. Each host's
     output is shown with its name. If one host fails, or at Ctrl-C, the script is ended on all
     hosts. The exit code is that of the first host that failed.
+
+    With --ssh, the tensors have TLS between the hosts. The printed commands encrypt nothing.
     """
     from thinwire.run._ssh.launch import (
         Elastic,
@@ -448,13 +459,15 @@ def launch(
     given = {k: n for k, n in {"min_hosts": min_hosts, "max_restarts": max_restarts}.items() if n}
     if given and not elastic:
         raise InputError("--min-hosts and --max-restarts have no effect without --elastic")
+    if no_tls and not ssh:
+        raise InputError("--no-tls has no effect without --ssh: the printed commands don't encrypt")
     found, restarts = load_hosts(hosts), Elastic(**given) if elastic else None
     if split and method is not None:
         raise _both(method)
     if split or method is not None:
         words = with_method(words, method or "split")
     if ssh:
-        return run_over_ssh(found, words, elastic=restarts)
+        return run_over_ssh(found, words, elastic=restarts, tls=not no_tls)
     for machine, line in zip(found.machines, launch_lines(found, words, restarts), strict=True):
         print(f"# on {machine.name} ({machine.address})\n{line}", flush=True)
     for line in token_advice(found).splitlines():

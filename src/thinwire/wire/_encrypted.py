@@ -1,8 +1,9 @@
-"""TLS on the connections between the ranks of `run --hosts`.
+"""TLS on the connections between the ranks of `run --hosts` and `launch --ssh`.
 
 The invitation's private key never leaves the first host. So each rank makes a certificate of its
 own, and leaves the fingerprint in torch's store, which it reaches under the invitation's TLS. A
-caller accepts no other certificate, and then both ends prove the token.
+caller accepts no other certificate, and then both ends prove the token. Under `launch --ssh` the
+store is plain, and the token's signature on each note vouches for the fingerprints.
 
 An `SSLSocket` doesn't suit a `Channel`: it hides decrypted bytes from a poll, and a send that it
 has refused must be repeated. So TLS works in memory here, on top of an ordinary socket.

@@ -94,7 +94,7 @@ def is_invited() -> bool:
 
 
 TLS = "THINWIRE_TLS"
-"""The variable by which those launchers tell their ranks to encrypt. It is 1 or empty."""
+"""The variable by which those launchers and `launch --ssh` tell ranks to encrypt: 1 or empty."""
 
 
 def is_encrypted() -> bool:

@@ -119,6 +119,8 @@ def agree(
         if is_invited() and os.environ.get("GROUP_WORLD_SIZE") == "1":
             _name_interface("127.0.0.1")  # gloo and NCCL accept any caller
         place = _place_at("127.0.0.1", 0, rank, size)
+        if offer.tls and not place.one_host:  # several hosts that meet in a file
+            place = _place_at(os.environ.get("MASTER_ADDR", place.master), 0, rank, size)
     else:
         note = msgspec.json.encode(offer)
         talk = partial(_talk, rank)

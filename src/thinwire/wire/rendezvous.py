@@ -37,6 +37,7 @@ from thinwire.wire._encrypted import own_fingerprint
 from thinwire.wire._generation import Generation, Notes, own_card
 from thinwire.wire._late_join import LateJoin
 from thinwire.wire._place import (
+    TLS,
     Place,
     hide_place,
     is_encrypted,
@@ -293,6 +294,7 @@ class _Rendezvous:
             "version of thinwire": __version__,
             "world size": str(self._place.size),
             "byte order": sys.byteorder,
+            TLS: "1" if is_encrypted() else "",
         }
         return Contact(
             **own_card(self._place),

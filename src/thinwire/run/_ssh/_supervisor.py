@@ -6,6 +6,7 @@ that is how the other end says stop, and what happens when the connection is los
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import ctypes
 import json
@@ -16,6 +17,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from typing import NoReturn
@@ -28,8 +30,8 @@ def supervise(text: str) -> None:
 
     Args:
         text: JSON of marker, torchrun's arguments, env, grace (seconds between asking and killing),
-            master (the first host's address and port; null on that host), and the arguments of
-            `_enter_workdir` and `_find_torchrun`.
+            master (the first host's address and port; null on that host), sitecustomize (that
+            module's text, or null), and the arguments of `_enter_workdir` and `_find_torchrun`.
     """
     order = json.loads(text)
     if sys.platform == "linux" and (prctl := getattr(ctypes.CDLL(None), "prctl", None)):
@@ -43,6 +45,8 @@ def supervise(text: str) -> None:
     try:
         _enter_workdir(order["workdirs"], order["script"])
         command = [*_find_torchrun(order["pythons"], order["modules"]), *order["arguments"]]
+        if order["sitecustomize"]:
+            _put_on_path(order["sitecustomize"])
         child = subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True)
     except (OSError, subprocess.CalledProcessError) as error:
         _refuse(f"cannot start torchrun in {os.getcwd()}: {error}")
@@ -102,6 +106,15 @@ def _find_torchrun(pythons: list[str | None], modules: list[str]) -> list[str]:
         f"this host has no Python to train with: {'; '.join(faults)}. Install thinwire here, and "
         "give that environment's interpreter as `python` in the hosts file"
     )
+
+
+def _put_on_path(sitecustomize: str) -> None:
+    """Have every Python below this process begin with this module."""
+    folder = tempfile.mkdtemp(prefix="thinwire-launch-")
+    atexit.register(shutil.rmtree, folder, ignore_errors=True)
+    with open(os.path.join(folder, "sitecustomize.py"), "w", encoding="utf-8") as file:
+        file.write(sitecustomize)
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [folder, os.environ.get("PYTHONPATH")]))
 
 
 def _watch_master(address: str, port: int, seconds: float = 40.0) -> None:

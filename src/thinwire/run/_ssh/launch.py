@@ -4,6 +4,9 @@ Over ssh each host gets a supervisor (`_supervisor.py`), sent as text, that star
 and ends it with all its processes when the connection closes. So to end a host is to close its
 input, and a launcher that dies takes the run with it. The launcher's own machine gets the same
 supervisor as a child process, and so needs no ssh server.
+
+The ranks then encrypt as those of `run --hosts` do (`wire/_encrypted.py`). Here torch's store is
+plain, so the token, which travels over ssh, signs the fingerprints that they leave there.
 """
 
 from __future__ import annotations
@@ -32,8 +35,10 @@ from thinwire._base.system.kind import refuse_windows
 from thinwire.errors import InputError
 from thinwire.run._ssh._hosts import Hosts, Machine, load_hosts
 from thinwire.run._ssh._relay import Printer, read_lines, shorten_tracebacks
+from thinwire.run._unedited.children import sitecustomize
 from thinwire.run.program import Program
 from thinwire.wire._address import is_loopback, source_address
+from thinwire.wire._place import TLS
 from thinwire.wire.keys import (
     TOKEN,
     TOKEN_FILE,
@@ -47,6 +52,27 @@ __all__ = ["Elastic", "Hosts", "Limits", "Machine", "launch_lines", "load_hosts"
 _SUPERVISOR = Path(__file__).with_name("_supervisor.py")
 _SSH_FAILED = 255
 _WITH_METHOD = ("-m", "thinwire", "run", "--method")
+
+_WHAT_IS_PLAIN = (
+    "the tensors have TLS between the hosts. torchrun's rendezvous and store stay plain, and "
+    "accept any caller. On a fast network that you trust, --no-tls keeps gloo or NCCL for speed"
+)
+
+_IMPORT_THINWIRE = """\
+import importlib.util
+
+lacking = sys.executable + " needs thinwire to encrypt. Install it, or launch with --no-tls"
+if importlib.util.find_spec("thinwire"):
+    if "RANK" in os.environ:
+        import thinwire
+elif "RANK" in os.environ:  # a script's child: if it makes a group, torch fails with this text
+    os.environ["MASTER_PORT"] = lacking
+else:  # torchrun itself
+    print(lacking, file=sys.stderr, flush=True)
+    os._exit(127)
+"""
+"""Runs first in every Python of a host. The import gives torch's groups the backend that can
+encrypt, also in a script without a line of thinwire and in the processes that it starts."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -218,6 +244,7 @@ def run_over_ssh(
     out: TextIO | None = None,
     err: TextIO | None = None,
     elastic: Elastic | None = None,
+    tls: bool = True,
 ) -> int:
     """Start all hosts, pass their output on line by line, and end all when one ends.
 
@@ -229,6 +256,7 @@ def run_over_ssh(
         out: for the hosts' output.
         err: for their errors and what the launcher itself says.
         elastic: only the first host's end ends the run, and lost hosts are dialled again.
+        tls: whether the ranks of different hosts encrypt.
 
     Returns:
         0, or the exit code of the first host that failed: 255 where ssh itself did.
@@ -241,10 +269,13 @@ def run_over_ssh(
     printer = Printer(
         [machine.name for machine in hosts.machines], out or sys.stdout, err or sys.stderr
     )
+    tls = tls and len(hosts.machines) > 1  # a single host keeps gloo or NCCL
+    if tls:
+        printer.say(_WHAT_IS_PLAIN)
     # A launcher that is asked to end ends its hosts first; nohup keeps its meaning.
     heard = [n for n in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(n) != signal.SIG_IGN]
     with handling(dict.fromkeys(heard, signal.default_int_handler)):
-        return _Launch(hosts, command, limits, printer, elastic).run()
+        return _Launch(hosts, command, limits, printer, elastic, tls).run()
 
 
 @dataclass
@@ -273,8 +304,10 @@ class _Launch:
         limits: Limits,
         printer: Printer,
         elastic: Elastic | None,
+        tls: bool,
     ):
         self._elastic = elastic
+        self._tls = tls
         # It travels on ssh's standard input, never in a command line.
         self._token = (
             {} if any(TOKEN_FILE in m.env for m in hosts.machines) else token_environment()
@@ -306,17 +339,17 @@ class _Launch:
         pythons = [machine.python] if machine.python else _same_places(sys.executable)
         torchrun = _torchrun(self._hosts, node, self._command, self._elastic)
         arguments = torchrun[torchrun.index("--nnodes") :]
+        needs_thinwire = self._tls or ("-m", "thinwire") in pairwise(arguments)
+        env = {"PYTHONUNBUFFERED": "1", **self._token, **_environment(machine, self._elastic)}
         order = {
             "marker": self._marker,
             "arguments": arguments,
             "pythons": pythons if machine.python else [*pythons, None],
-            "modules": [
-                "torch",
-                *(["thinwire"] if ("-m", "thinwire") in pairwise(arguments) else []),
-            ],
+            "modules": ["torch", "thinwire"] if needs_thinwire else ["torch"],
             "workdirs": [machine.workdir] if machine.workdir else [*_same_places(os.getcwd()), "~"],
             "script": _script_of(self._command),
-            "env": {"PYTHONUNBUFFERED": "1", **self._token, **_environment(machine, self._elastic)},
+            "env": {**env, TLS: "1" if self._tls else ""},
+            "sitecustomize": sitecustomize(_IMPORT_THINWIRE) if self._tls else None,
             "grace": self._limits.grace,
             "master": [self._hosts.machines[0].address, self._hosts.port] if node else None,
         }

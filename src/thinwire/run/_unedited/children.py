@@ -93,7 +93,12 @@ def _call_at_start(folder: Path, module: str, function: str) -> None:
 def run_at_start(folder: Path, code: str) -> None:
     """Have a Python with this folder on its path run the code, with `os` and `sys` imported."""
     folder.mkdir(exist_ok=True)
-    (folder / "sitecustomize.py").write_text(_SITECUSTOMIZE + code, "utf-8")
+    (folder / "sitecustomize.py").write_text(sitecustomize(code), "utf-8")
+
+
+def sitecustomize(code: str) -> str:
+    """The text of the module that `run_at_start` writes. It keeps the system's own working."""
+    return _SITECUSTOMIZE + code
 
 
 def guard_helper(_folder: str) -> None:
