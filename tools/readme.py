@@ -73,7 +73,7 @@ def picture() -> str:
 
 
 def _sharing_bars() -> Iterator[Bar]:
-    long, short = sharing.TABLES["six"], sharing.TABLES["short"].medians()
+    long, short = sharing.TABLES["long"], sharing.TABLES["short"].medians()
     yield Bar("Long runs that suit it")
     for (name, _), speed_up in zip(long.measured(), long.medians(), strict=True):
         yield Bar(name.partition(" (")[0], speed_up)

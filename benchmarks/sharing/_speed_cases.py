@@ -148,15 +148,16 @@ ONE_PC = {
 _FAST = Llama(seconds=1.5, samples=1, calls=4, steps=28)
 _FOUR_CALLS = Llama(seconds=6, samples=1, calls=4, in_trainer=False, steps=12)
 _ONE_CALL = Llama(seconds=1.5, samples=1, calls=1, in_trainer=False, steps=46, timed=18)
+_STALE = "--bits 2 --delay"
 
 LLAMA = {
     "Llama, one PC, scaled bytes": Scenario(Llama(), in_one_pc=True),
     "Llama, one PC, real bytes": Scenario(Llama(has_real_bytes=True), in_one_pc=True),
-    "Llama, cable": Scenario(Llama()),
-    "Llama, Wi-Fi": Scenario(Llama(), rate="145mbit", round_trip=0.005),
-    "Llama, between homes": Scenario(Llama(), rate="50mbit", round_trip=0.03),
+    "Llama, cable": Scenario(Llama(), options="--bits 4"),
+    "Llama, Wi-Fi": Scenario(Llama(), rate="145mbit", round_trip=0.005, options=_STALE),
+    "Llama, between homes": Scenario(Llama(), rate="50mbit", round_trip=0.03, options=_STALE),
     "Llama, a joiner of half the speed": Scenario(Llama(), (1, 0.5)),
-    "Llama, fast GPUs on a cable": Scenario(_FAST),
+    "Llama, fast GPUs on a cable": Scenario(_FAST, options="--bits 4"),
     "Llama, a fast GPU that nobody joins": Scenario(_FAST, (1,)),
     "Llama, a loop with four calls": Scenario(_FOUR_CALLS),
     "Llama, a loop with one call": Scenario(_ONE_CALL, options="--delay"),
@@ -185,7 +186,7 @@ SPEEDS = {
 }
 
 MANY_HOSTS = {
-    f"{way}, {hosts}": Scenario(script, speeds)
+    f"{way}, {hosts}": Scenario(script, speeds, options="--delay" if script.is_lora else "")
     for way, script in WAYS.items()
     for hosts, speeds in SPEEDS.items()
 }

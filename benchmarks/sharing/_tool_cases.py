@@ -23,7 +23,7 @@ Case = dict[str, Any]
 
 EXACT = {"parts": "--bits 32"}
 DELAYED = {"parts": "--bits 32 --delay", "time": "--delay"}
-"""The options of `share` for each mode. Adapters get the delay without asking for it."""
+"""The options of `share` for each mode."""
 
 COLOURS = {"red": (220, 40, 40), "green": (40, 180, 60), "blue": (50, 80, 230)}
 SHAPES = ("rectangle", "ellipse")
@@ -186,6 +186,7 @@ def kohya(project: Path, tools: Path) -> Case:
     return case | {
         "command": f"{case['command']} --network_train_unet_only",
         "length": 320,
+        "share": DELAYED,
         "is_long": True,
         "limit_length": 14,
         "last_loss": r"avr_loss=([\d.]+)",  # the mean over an epoch's steps
@@ -245,6 +246,7 @@ def ai_toolkit(project: Path, tools: Path) -> Case:
         "timed": "run.py config/long.json",
         "length": 300,
         "length_in": "config/long.json",
+        "share": DELAYED,
     }
 
 

@@ -9,7 +9,7 @@ model, both with a batch of one, and a CNN from scratch. `share` runs with `--pa
 machine's load decides nothing. The table gives the part of `python`'s improvement of the held-out
 loss that a delayed run keeps.
 
-`time` alternates `python` and `share` with its defaults, on two idle cores and a cable. Its clock
+`time` alternates `python` and `share --delay`, on two idle cores and a cable. Its clock
 runs from the command to its end.
 
 The benchmark needs Linux, root, diffusers, and distilbert/distilgpt2 and google/ddpm-cifar10-32 in
@@ -134,8 +134,11 @@ def measure_time(settings: Row, data: list[Path]) -> Row:
     """Make one run by the settings' command, and return its time and held-out loss."""
     is_shared = settings["command"] == "share"
     with Lab(1 + is_shared, "940mbit") as lab, awake():
-        arguments = lab, [SCRIPT, *data], words_of(settings)
-        run = run_shared(*arguments) if is_shared else run_python(*arguments)[0]
+        files = [SCRIPT, *data]
+        if is_shared:
+            run = run_shared(lab, files, ["--delay", *words_of(settings)])
+        else:
+            (run,) = run_python(lab, files, words_of(settings))
     return {
         "seconds": round(run.seconds, 1),
         "loss": float(run.find(r"held-out loss (\S+)")[-1][1]),

@@ -32,7 +32,7 @@ LONG = {
     "dreambooth": "DreamBooth LoRA (Diffusers)",
     "nanogpt": "nanoGPT",
     "ultralytics": "Ultralytics YOLO11n",
-    "kohya": "kohya's U-Net LoRA",
+    "kohya": "kohya's U-Net LoRA, with `--delay`",
 }
 SHORT = (
     *("cifar", "dcgan", "dreambooth", "early-stopping", "keras", "lecture-gpt"),
@@ -211,6 +211,8 @@ def _short(names: Iterable[str]) -> list[tuple[str, Row]]:
 
 
 _SIX = [(title, {"table": "long", "case": name}) for name, title in LONG.items()]
+_DELAYED = [case for case in _SIX if case[1]["case"] == "kohya"]
+_WITH_DEFAULTS = [case for case in _SIX if case not in _DELAYED]
 _IMAGES = [
     ("ResNet-18, one call", training_settings("images", "none")),
     ("ResNet-18, four calls", training_settings("four-calls", "none")),
@@ -226,7 +228,8 @@ _COPIES = [
     for way in ("python", "share")
 ]
 TABLES = {
-    "six": Table(_SIX, _overview, is_a_set=True),
+    "long": Table(_WITH_DEFAULTS, _overview, is_a_set=True),
+    "long-delayed": Table(_DELAYED, _overview),
     "six-by-way": Table(_SIX, _by_way),
     "short": Table(_short(SHORT), _overview, is_a_set=True),
     "images": Table(_IMAGES, _by_way),
@@ -239,7 +242,7 @@ TABLES = {
 
 def readme_table() -> str:
     """The best and the worst of the long programs, the worst short script, and both medians."""
-    long, short = TABLES["six"], TABLES["short"]
+    long, short = TABLES["long"], TABLES["short"]
 
     def ranked(table: Table) -> list[tuple[str, Rounds]]:
         return sorted(table.measured(), key=lambda case: median(speed_ups(case[1], "share")))

@@ -143,13 +143,13 @@ def test_a_table_counts_each_round_of_the_latest_code(load, monkeypatch, tmp_pat
         add("nanogpt", code, {"seconds": seconds})
     add("nanogpt", "new", {"failure": "exit code 1"})
     add("nanogpt", "newer", {"seconds": 1}, length=3)
-    page = tables.filled("<!-- table: six --><!-- end -->")
+    page = tables.filled("<!-- table: long --><!-- end -->")
     assert "| nanoGPT | 60.0 | 40.0 (30.0 to 120.0) **1 failed** | 1.50 (0.50 to 2.00) |" in page
     assert "Not timed yet: SmolLM" in page
     for case in tables.LONG:
         add(case, "newer", {"seconds": 50})
     page = tables.filled(page)
-    assert "of these 6 is 1.20. Each was timed once, at commit newer." in page
+    assert "of these 5 is 1.20. Each was timed once, at commit newer." in page
     assert "Not timed yet" not in page
 
 

@@ -93,13 +93,10 @@ def test_equal_hosts_get_equal_parts_again_although_a_cut_piece_is_slow(floor):
     assert [work_of(hand, rows, costs) for hand in hands] == [4, 4]
 
 
-def test_a_slower_link_gets_fewer_bits_and_only_adapters_get_two_and_the_delay():
-    rates = (8e6, 7.9e6, 1.1e6, 0.9e6, 0.3e6, 0.2e6)
-    sizes = dict(count=10**6, piece=3.0, step=12.0)
-    usual = list(map(Precision, [32, 16, 8, 4, 4, 4]))
-    assert list(map(Load(**sizes).choose, rates)) == usual
-    coarse = [*usual[:4], Precision(2), Precision(2, is_delayed=True)]
-    assert list(map(Load(**sizes, of_adapters=True).choose, rates)) == coarse
+def test_a_slower_link_gets_fewer_bits_but_at_least_eight_and_no_stale_weights():
+    rates = (8e6, 7.9e6, 1.1e6, 0.9e6, 0.3e6, 1.0)
+    load = Load(count=10**6, piece=3.0, step=12.0)
+    assert list(map(load.choose, rates)) == list(map(Precision, [32, 16, 8, 8, 8, 8]))
 
 
 def test_more_than_eight_bits_must_cross_in_half_of_a_forward_pass():

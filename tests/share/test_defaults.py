@@ -24,10 +24,9 @@ def lab():
 
 @pytest.fixture
 def share(lab, tmp_path):
-    def run(script, slowness=1, rate=CABLE):
-        return lab.run(
-            tmp_path, f"SLOWNESS = {slowness}", BASE, script, parts=None, bits=None, rate=rate
-        )
+    def run(script, slowness=1, rate=CABLE, delay=False):
+        settings = dict(parts=None, bits=None, rate=rate, delay=delay)
+        return lab.run(tmp_path, f"SLOWNESS = {slowness}", BASE, script, **settings)
 
     return run
 
@@ -124,13 +123,13 @@ def test_a_joiner_shows_its_part_the_progress_and_the_gain_in_place_of_the_scrip
 
 @pytest.fixture
 def alone(lab, tmp_path):
-    def run(*scripts):
+    def run(*scripts, about="second PC"):
         result = lab.run(
             tmp_path, "SLOWNESS = 1", BASE, *scripts, parts=None, hosts=1, bits=None, rate=CABLE
         )
         result.is_pythons(part=0)
         assert result.shared["seconds"] == result.python["seconds"]  # so no pass was added
-        return [line for line in result.output.splitlines() if "second PC" in line]
+        return [line for line in result.output.splitlines() if re.search(about, line)]
 
     return run
 
@@ -166,6 +165,11 @@ def test_the_outlook_of_single_rows_that_accumulate_is_that_of_whole_calls(alone
     assert verdict.endswith("with alternating batches")
 
 
+def test_the_outlook_of_single_rows_says_what_the_delay_would_save(alone):
+    [line] = alone("Spend.pace = 0.5", accumulating(), about="--delay")
+    assert "with an equal PC about 2.0× as fast, but delayed gradients can raise the loss" in line
+
+
 LAYERED = """
 class Net(nn.ModuleList):
     def forward(self, x, labels):
@@ -191,7 +195,7 @@ track(net)
 )
 def test_whole_calls_go_by_the_hosts_speeds(share, window, slowness, part, gain):
     script = accumulating(steps=320, rows=1, window=window)
-    result = share(LAYERED + script, slowness)
+    result = share(LAYERED + script, slowness, delay=window == 1)
     assert result.part() == pytest.approx(part, rel=0.15)
     assert result.gain > gain
     assert result.figures["seconds_alone"] == pytest.approx(result.python["seconds"], rel=0.03)
@@ -231,14 +235,14 @@ def test_a_joiner_that_is_useless_for_whole_calls_costs_next_to_nothing(
     share, window, slowness, rate
 ):
     script = accumulating(steps=200, rows=1, window=window)
-    assert_useless_and_cheap(share(LAYERED + script, slowness, rate))
+    assert_useless_and_cheap(share(LAYERED + script, slowness, rate, delay=window == 1))
 
 
 OBSTACLES = {
-    "one sample. A batch of 2 or more would help. With --delay": loop(rows=1),
+    "one sample. A batch of 2 or more would help. The machines take alternating": loop(rows=1),
     "one sample. With gradient_acc": trainer(rows=1, window=1),
     "a batch of 16 or more": "net = Net(*net, nn.BatchNorm1d(4))" + loop(rows=12),
-    "lists of images do. With --delay": "net = Net(*net, nn.BatchNorm1d(4))\n"
+    "lists of images do. The machines take alternating": "net = Net(*net, nn.BatchNorm1d(4))\n"
     "Net.forward = lambda n, x, y, boxes, plain=Net.forward: plain(n, x, y)"
     + loop(rows=12, loss='net(x, x[:, :4].argmax(1), torch.ones(5, 4))["loss"]'),
     "no tensor that could be split": "Net.forward = lambda n: {'loss': n[0].bias.sum()}"
@@ -250,7 +254,7 @@ OBSTACLES = {
     "calls no nn.Module": loop(loss="net[0].bias.sum()"),
     "3 % of a step of 24 s. The rest": loop() + "    spend(23.28)",
     "hardly more than an exchange": "Spend.pace = 1e-5" + loop(),
-    "40 MB each way, or 5.31 MB in 4 bits, which takes too long even over 1 Gbit/s": ""
+    "40 MB each way, or 10.3 MB in 8 bits, which takes too long even over 1 Gbit/s": ""
     "Spend.pace = 2e-4\nnet = Net(*net)\n"
     "net.unused = nn.Parameter(torch.empty(10**7))" + loop(),
 }
@@ -328,7 +332,7 @@ OwnBackward._as_handed_over = lambda own, now, plain=OwnBackward._as_handed_over
 )
 """
     script = accumulating(steps=60, rows=1, window=1)
-    result = share(counting + LAYERED + script)
+    result = share(counting + LAYERED + script, delay=True)
     num_passes = result.output.count("begins")
     assert num_passes > 20
     assert result.output.count("goes on") / num_passes == pytest.approx(pauses, abs=0.2)

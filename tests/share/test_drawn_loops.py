@@ -151,9 +151,8 @@ def test_with_delayed_gradients_each_batch_counts_as_on_one_pc_or_as_documented(
     has_scaler = chance.random() < 0.5
     calls = draw_calls(chance, chance.choice([[1], [1] * 12 + [2]]), has_scaler, 70)
     parts = (1,) * chance.choice([2, 2, 3])
-    result = lab.run(
-        tmp_path, COUNTER, script_for(chance, calls, has_scaler), parts=parts, bits=None
-    )
+    script = script_for(chance, calls, has_scaler)
+    result = lab.run(tmp_path, COUNTER, script, parts=parts, bits=None, delay=True)
     passes = [actions for actions in calls if "skip before backward" not in actions]
     # The documented differences: the last step, the lines, and the steps beside an overflow.
     steps = [index for index, actions in enumerate(passes) if "step" in actions]

@@ -372,22 +372,20 @@ def test_delayed_joiners_get_extrapolated_weights_but_never_those_from_before_a_
     assert lags[12:].tolist() == pytest.approx([0.2, 0.2, 0, 1, 0.2, 0.2], abs=0.03)
 
 
-@pytest.mark.parametrize(
-    ("name", "bits", "taken"), [("lora_A", None, 2), ("lora_A", 4, 4), ("dense", None, 4)]
-)
-def test_on_a_slow_link_only_adapters_take_two_bits_and_the_delay(share, name, bits, taken):
-    script = f"""
+@pytest.mark.parametrize(("bits", "taken"), [(None, 8), (2, 2)])
+def test_on_a_slow_link_adapters_get_few_bits_and_stale_weights_only_on_request(share, bits, taken):
+    script = """
         from thinwire.share._transport import peer as _peer
         _peer.Peer.rate = 0.01
         class Model(nn.ModuleDict):
             def forward(self, x, labels):
-                return dict(loss=F.cross_entropy(self.{name}(x), labels))
-        model = Model(dict({name}=nn.Linear(8, 4)))
+                return dict(loss=F.cross_entropy(self.lora_A(x), labels))
+        model = Model(dict(lora_A=nn.Linear(8, 4)))
         train(hf.Trainer(model, arguments(max_steps=4), **POINTS))
     """
     output = share(script, bits=bits).output
     assert f"travel in {taken} bits" in output
-    assert ("weights of the step before" in output) == (taken == 2)
+    assert "weights of the step before" not in output
 
 
 def test_checkpoints_resume_under_python_and_the_other_way_round(lab, tmp_path):

@@ -54,7 +54,7 @@ def test_each_host_computes_the_samples_that_its_speed_earns(share, script, slow
 def test_whole_calls_are_no_slower_than_with_the_best_joiner_alone(
     share, window, slowness, speed_up
 ):
-    result = share(f"loop(200, 1, {window})", slowness=slowness)
+    result = share(f"loop(200, 1, {window})", slowness=slowness, delay=window == 1)
     assert result.gain > speed_up
     assert ("one step late" in result.output) == (window == 1)
     assert result.error < (0.2 if window == 1 else 1e-4)
@@ -66,7 +66,8 @@ def test_whole_calls_are_no_slower_than_with_the_best_joiner_alone(
 @pytest.mark.parametrize("window", [1, 4])
 @pytest.mark.survives("OutOfMemoryError")
 def test_a_joiner_without_memory_for_a_call_leaves_the_calls_to_the_others(share, window, host):
-    result = share(small(host, 0), f"loop(120, 1, {window})", slowness=dict(bob=1, carol=1))
+    script = f"loop(120, 1, {window})"
+    result = share(small(host, 0), script, slowness=dict(bob=1, carol=1), delay=window == 1)
     assert result.part(host) == 0
     assert result.part("bob") + result.part("carol") > 0.35
     assert result.gain > 1.4

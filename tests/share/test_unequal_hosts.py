@@ -56,7 +56,7 @@ def test_a_much_faster_joiner_computes_whole_steps_exactly(share, case):
 @pytest.mark.parametrize(
     ("scripts", "advice"),
     [
-        ((DENSE, "loop(20, 1)"), "With --delay"),
+        ((DENSE, "loop(20, 1)"), "--delay could make the passes of Net about"),
         ((CONTRASTIVE, "trainer(30, 4, 1)"), "With gradient_accumulation_steps"),
     ],
     ids=["loop", "Trainer"],
@@ -78,9 +78,65 @@ def test_an_explicit_delay_holds_also_with_a_faster_joiner(share):
 
 
 def test_two_fast_joiners_beat_offloading_with_the_delay(share):
-    result = share("loop(40, 1)", slowness=dict(bob=1 / 3, carol=1 / 3))
+    result = share("loop(40, 1)", slowness=dict(bob=1 / 3, carol=1 / 3), delay=True)
     assert "one step late" in result.output
     assert speed_up(result, 15) > 4
+
+
+def advised_speed_up(result, means):
+    [line] = [line for line in result.output.splitlines() if "--delay" in line]
+    assert f"but {means} can raise the loss" in line
+    return float(re.findall(r"about (\S+)× as fast", line)[0])
+
+
+FLOOR = """
+Spend.forward = staticmethod(lambda _, x: spend(0.02) or x.clone())
+Spend.backward = staticmethod(lambda _, x: spend(0.04) or x)
+"""
+
+
+@pytest.mark.parametrize(
+    ("scripts", "slowness"),
+    [(["loop(50, 1)"], 1), (["loop(50, 1)"], 2), ([FLOOR, "loop(50, 2)"], 1)],
+    ids=["an equal joiner", "a slow joiner", "splitting saves nothing"],
+)
+def test_lora_trains_exactly_and_one_line_says_what_the_delay_would_save(share, scripts, slowness):
+    exact = share(*scripts, slowness=dict(bob=slowness))
+    assert exact.error < 1e-4
+    assert "one step late" not in exact.output
+    advised = advised_speed_up(exact, "delayed gradients")
+    without = speed_up(exact, 20)
+    for log in exact.folder.glob("*.log"):
+        log.unlink()
+    delayed = share(*scripts, slowness=dict(bob=slowness), delay=True)
+    assert speed_up(delayed, 20) / without == pytest.approx(advised, rel=0.15)
+    assert "could make" not in delayed.output
+
+
+@pytest.mark.parametrize(
+    ("script", "slowness"),
+    [("loop(40, 24)", 1), ("loop(40, 1, 4)", 1), ("loop(120, 1)", 12), ("trainer(20, 4, 2)", 1)],
+    ids=["split", "accumulating", "a useless joiner", "a Trainer on a cable"],
+)
+def test_the_delay_is_not_mentioned_where_it_saves_nothing(share, script, slowness):
+    assert "--delay" not in share(script, slowness=dict(bob=slowness)).output
+
+
+def test_a_trainer_on_a_slow_link_is_told_what_stale_weights_would_save(share):
+    script = """
+        Spend.pace *= 10
+        (net := Net()).lora.append(nn.Embedding(2000, 64))  # which only fills the link
+        Net.hidden = lambda net, x: x + Spend.apply(net.lora[0](x) + net.lora[4].weight.mean())
+        trainer(30, 4, 4, net)
+    """
+    exact = share(script, slowness=EQUAL, rate=7e4)
+    assert "the step before" not in exact.output
+    advised = advised_speed_up(exact, "stale weights")
+    without = speed_up(exact, 14)
+    for log in exact.folder.glob("*.log"):
+        log.unlink()
+    stale = share(script, slowness=EQUAL, rate=7e4, delay=True)
+    assert speed_up(stale, 14) / without == pytest.approx(advised, rel=0.15)
 
 
 LEAVING = """

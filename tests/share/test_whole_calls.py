@@ -348,7 +348,7 @@ ONE_HOST = {
             return F.cross_entropy(net(x), y)
         train(Net(), loss_of, lambda _: record(train.x.grad))
     """,
-    "With --delay, the machines would take alternating batches": "train(Net(), window=lambda _: 1)",
+    "With --delay they do so at once, but delayed gradients": "train(Net(), window=lambda _: 1)",
 }
 
 
@@ -583,17 +583,16 @@ def test_the_gradient_of_a_loss_that_the_script_skips_never_counts(share):
     assert result.output.count("is dropped: the script has skipped that step") == 2
 
 
-@pytest.mark.parametrize(("bits", "is_late"), [(None, True), (32, False)])
-def test_adapters_get_the_delay_by_default_unless_bits_are_given(share, bits, is_late):
-    result, lost = sums(share, bits=bits)
-    assert lost == [59] * is_late
-    assert ("With --delay" in result.output) != is_late
+def test_adapters_get_no_delay_without_the_option(share):
+    result, lost = sums(share, bits=None)
+    assert lost == []
+    assert "With --delay" in result.output
 
 
-def test_the_default_delay_is_rounded_on_a_slow_link(share):
-    result, _ = sums(share, bits=None, rate=1e4)
+def test_the_delay_is_rounded_on_a_slow_link(share):
+    result, _ = sums(share, bits=None, rate=1e4, delay=True)
     assert "one step late" in result.output
-    assert "travel in 4 bits" in result.output
+    assert "travel in 8 bits" in result.output
 
 
 @pytest.mark.parametrize("rate", [0.1, 0.75], ids=["stable", "stable only without the delay"])

@@ -56,7 +56,7 @@ def share(
         int | None,
         typer.Option(
             help="Quantize the weights and gradients that travel to 16, 8, 4 or 2 bits. 32 is "
-            "exact. Default: by the link's speed."
+            "exact, and 4 or 2 can raise the loss. Default: 32, 16 or 8, by the link's speed."
         ),
     ] = None,
     delay: Annotated[
@@ -65,8 +65,7 @@ def share(
             "--delay",
             help="In a loop that doesn't accumulate, let the PCs take alternating batches, and "
             "apply each gradient one step late. In a Trainer, let joiners compute with stale "
-            "weights. Default: only for LoRA without --bits, in a loop where splitting the batch "
-            "doesn't help, or in a Trainer on a very slow link.",
+            "weights. Both can raise the loss. The run says when this option would save time.",
         ),
     ] = False,
     local_norm: Annotated[

@@ -19,10 +19,11 @@ from torch import nn
 
 from thinwire._base.patching import Patch, patch
 from thinwire.share import _time
-from thinwire.share._dealing.precision import Load, trains_adapters
+from thinwire.share._dealing.precision import LEAST_BITS, Load
 from thinwire.share._dealing.turns import HORIZON, CallTimes, deal_cycle, deal_window
 from thinwire.share._errors import UndividableError, log_error
 from thinwire.share._gaps import Gaps
+from thinwire.share._pool import delay_advice
 from thinwire.share._pool.pool import Pool
 from thinwire.share._script.devices import Moment, finished
 from thinwire.share._script.marks import name_of
@@ -34,7 +35,7 @@ from thinwire.share._script.trainers import ACCUMULATE, trainer_state
 from thinwire.share._script.trees import tensors_of
 from thinwire.share._script.watcher import OnBackward, OnCall
 from thinwire.share._transport.codec import size_of
-from thinwire.share._ways import TRY_DELAY, Prospect
+from thinwire.share._ways import Prospect
 from thinwire.units import format_rate, format_size, format_time
 
 _WARM_UP = 2
@@ -76,8 +77,8 @@ def describe_gain(seconds: float, load: Load, part: float = 0.5, way: str = _BY_
     """The verdict on a step of `seconds`, of which `load` could be divided."""
     passes = f"it could share {100 * load.step / seconds:.0f} % of a step of {format_time(seconds)}"
     exact = format_size(size_of(load.count, 32))
-    rounded = format_size(size_of(load.count, 4))
-    traffic = f"A step would send at least {exact} each way, or {rounded} in 4 bits"
+    rounded = format_size(size_of(load.count, LEAST_BITS))
+    traffic = f"A step would send at least {exact} each way, or {rounded} in {LEAST_BITS} bits"
     cable, wifi = (best_gain(seconds, load, rate, part) for rate in _RATES)
     if cable >= _WORTH_IT:
         return (
@@ -109,7 +110,6 @@ class _Model:
     count: int = 0
     has_norms: bool = False
     in_lockstep: bool = False
-    of_adapters: bool = False
     num_pieces: int = 2
     obstacle: str = ""
     small_batch: str | None = None
@@ -120,7 +120,7 @@ class _Model:
     @property
     def may_offload(self) -> bool:
         """Whether only its batch is in the way, so that a faster joiner could take that whole."""
-        allows_whole_calls = self.prospect.remark in ("", TRY_DELAY)
+        allows_whole_calls = self.prospect.could_delay or not self.prospect.remark
         return bool(self.small_batch) and not self.obstacle and allows_whole_calls
 
     def note_batch(self, problem: str) -> None:
@@ -221,6 +221,7 @@ class Outlook:
             self._is_over = True
             for line in self._verdict():
                 self._pool.say(line)
+            self._advise_on_delay()
 
     def _note_pause(self) -> None:
         """The first pause may come early, so only the time since its end shows their rhythm."""
@@ -288,7 +289,6 @@ class Outlook:
             model.count = sum(param.numel() for param in state.params)
             model.has_norms = bool(state.norms)
             model.in_lockstep = model.has_norms and not self._pool.settings.local_norm
-            model.of_adapters = "<trainer>" in state.roots and trains_adapters(state)
             refuse_unfit(state)
             for name, part in state.modules.items():
                 if vars(part).get("sparse") is True and (name, "weight") in state.trained:
@@ -361,26 +361,7 @@ class Outlook:
             yield f"a second PC won't help with {names}{unless}: {obstacle}"
         if not free:
             return
-        # An evaluation or a checkpoint may have followed one of the passes.
-        passes = sorted(self._passes, key=lambda x: x.seconds - x.computing)[:-1] or self._passes
-        seconds = sum(x.seconds for x in passes) / len(passes)
-        step = sum(x.computing for x in passes) / len(passes)
-        if total := sum(model.seconds for model in models):
-            step *= sum(model.seconds for model in free) / total
-        main = max(free, key=lambda model: model.seconds)
-        load = Load(
-            count=sum(model.count for model in free),
-            piece=0.0 if main.in_lockstep else step / main.num_pieces,
-            step=step,
-            of_adapters=main.of_adapters,
-        )
-        seconds = max(seconds, step, 1e-9)
-        part = 0.5
-        way = _BY_ROWS
-        if main.small_batch:
-            forward = sum(x.seconds for x in models) / (sum(x.computing for x in self._passes) or 1)
-            seconds *= main.prospect.window
-            load, part, way = _in_turns(load, main.prospect, forward)
+        seconds, load, part, way = self._forecast(free)
         self._bound = best_gain(seconds, load, _RATES[0], part)
         yield describe_gain(seconds, load, part, way)
         for model in [x for x in free if x.effect and not x.prospect.serves][:1]:
@@ -388,6 +369,37 @@ class Outlook:
                 f"{model.name}'s call also sets {model.effect}. If that depends on the samples, a "
                 "second PC can't take some of them. Returning the value instead may help"
             )
+
+    def _advise_on_delay(self) -> None:
+        """For a model whose batch is too small to split."""
+        models = list(self._models.values())
+        if len(models) != 1 or not delay_advice.is_open(self._pool):
+            return
+        if models[0].may_offload and models[0].prospect.could_delay:
+            seconds, load, part, _ = self._forecast(models)
+            speed_up = best_gain(seconds, load, _RATES[0], part)
+            delay_advice.advise(self._pool, "the training with an equal PC", speed_up)
+
+    def _forecast(self, free: list[_Model]) -> tuple[float, Load, float, str]:
+        """The arguments of `describe_gain`, if these models are shared."""
+        # An evaluation or a checkpoint may have followed one of the passes.
+        passes = sorted(self._passes, key=lambda x: x.seconds - x.computing)[:-1] or self._passes
+        seconds = sum(x.seconds for x in passes) / len(passes)
+        step = sum(x.computing for x in passes) / len(passes)
+        in_calls = sum(model.seconds for model in self._models.values())
+        if in_calls:
+            step *= sum(model.seconds for model in free) / in_calls
+        main = max(free, key=lambda model: model.seconds)
+        load = Load(
+            count=sum(model.count for model in free),
+            piece=0.0 if main.in_lockstep else step / main.num_pieces,
+            step=step,
+        )
+        seconds = max(seconds, step, 1e-9)
+        if not main.small_batch:
+            return seconds, load, 0.5, _BY_ROWS
+        forward = in_calls / (sum(x.computing for x in self._passes) or 1)
+        return seconds * main.prospect.window, *_in_turns(load, main.prospect, forward)
 
     def _obstacle_of(self, model: _Model) -> str:
         if model.small_batch and not (model.obstacle or model.prospect.serves):

@@ -17,7 +17,8 @@ class Sharing:
     Args:
         hosts: The number of machines to wait for, this one included.
         parts: Each machine's fixed part, this one's first. None deals by measured speed.
-        bits: The bits of each weight and gradient that travels. None takes what the link hides.
+        bits: The bits of each weight and gradient that travels. None takes 32, 16 or 8, by the
+            link's rate.
         delay: Whether a loop with one call a step gets each gradient one step late, and a Trainer's
             joiners always compute with the weights of the step before.
         local_norm: Whether batch norm sees only each machine's own rows.

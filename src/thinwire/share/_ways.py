@@ -5,7 +5,7 @@
 | several calls                              | whole calls                  |
 | one call with independent rows             | rows                         |
 | one call that a faster joiner ends soonest | whole calls, all on that one |
-| one call that no exact way speeds up       | whole calls, with the delay  |
+| one call, and the run has `--delay`        | whole calls, with the delay  |
 
 Where both exact ways serve, their times decide.
 """
@@ -28,19 +28,20 @@ from thinwire.share._errors import (
     UnfitError,
     describe_obstacle,
 )
+from thinwire.share._pool import delay_advice
 from thinwire.share._pool.reasons import Certainty
 from thinwire.share._pool.replicas import Replicas
 from thinwire.share._pool.scheduler import StepState
 from thinwire.share._pool.workload import OnAlone, Workload
 from thinwire.share._script.globals import is_of_script
 from thinwire.share._script.state import State
+from thinwire.share._whole_calls.delay_forecast import ForecastTimer, advise_on_delay
 from thinwire.share._whole_calls.obstacles import obstacle_in_weights
 from thinwire.share._whole_calls.way import Mode, WholeCalls
 
-TRY_DELAY = (
-    "With --delay, the machines would take alternating batches, and each gradient would count one "
-    "step late. They alternate without it once the script accumulates gradients"
-)
+_ACCUMULATE = "The machines take alternating batches once the script accumulates gradients"
+
+_TRY_DELAY = f"With --delay they do so at once, but delayed gradients {delay_advice.RISK}"
 
 _WITHOUT_EDIT = (
     "a setting of the model may turn it off. A script that supports DDP can use `thinwire run`, "
@@ -60,12 +61,14 @@ class Prospect:
     Attributes:
         serves: Whether the run's options allow a way that fits the loop.
         window: The calls of a step, or as many as have come so far.
-        remark: If none serves, a sentence on why, or on the option that would help.
+        remark: If none serves, a sentence on why, or on the change that would help.
+        could_delay: Whether `--delay` would make them serve.
     """
 
     serves: bool = False
     window: int = 1
     remark: str = ""
+    could_delay: bool = False
 
 
 @dataclass(frozen=True)
@@ -96,6 +99,7 @@ class ModelWays:
         self.all: list[Way] = [self._whole, self._rows]
         self._contest = Contest(workload)
         self._offloading = Offloading(workload)
+        self._delay_forecast = ForecastTimer()
         self._has_offloading_lost = False
         self._mode = Mode.WATCHING
         self._longest_window = 0
@@ -113,7 +117,7 @@ class ModelWays:
         loop = self._whole.loop
         if self._do_whole_calls_serve():
             return Prospect(serves=True, window=loop.length or loop.position + 1)
-        return Prospect(remark=self._remark())
+        return Prospect(remark=self._remark(), could_delay=self._could_delay())
 
     def way_for(self, call: Call) -> Way | None:
         """The way that is to make a call. None if the call is to be a plain one. May block."""
@@ -167,9 +171,7 @@ class ModelWays:
             return Mode.WATCHING
         if self._whole.loop.accumulates:
             return Mode.WATCHING if self._do_rows_win() else Mode.EXACT
-        if self._may_delay() and (self._pool.settings.delay or self._have_rows_failed()):
-            return Mode.DELAYED
-        return Mode.WATCHING
+        return Mode.DELAYED if self._may_delay() else Mode.WATCHING
 
     def _why_not_whole(self) -> Exception | None:
         if self._whole.workload.is_refused and self._whole_obstacle:
@@ -185,9 +187,14 @@ class ModelWays:
         return self._whole.loop.accumulates or self._may_delay()
 
     def _may_delay(self) -> bool:
-        settings = self._pool.settings
-        is_allowed = settings.delay or (self.of_adapters and settings.bits is None)
-        return is_allowed and self._whole.loop.steps_each_pass(needs_optimizer=not settings.delay)
+        return self._pool.settings.delay and self._whole.loop.steps_each_pass
+
+    def _could_delay(self) -> bool:
+        """Whether nothing but the option is missing for delayed gradients."""
+        loop = self._whole.loop
+        if self._why_not_whole() is not None or not loop.steps_each_pass:
+            return False
+        return obstacle_in_weights(loop.params) is None
 
     def _may_offload(self) -> bool:
         """Whether the loop and the run's options let a step's only call go whole to a joiner."""
@@ -208,10 +215,6 @@ class ModelWays:
             self._has_offloading_lost = not (is_preferred or self._whole.workload.is_set_aside)
         return is_preferred
 
-    def _have_rows_failed(self) -> bool:
-        is_slower = self._pool.scheduler.is_slower
-        return self._rows_obstacle is not None or self._mode is Mode.DELAYED or is_slower
-
     def _do_rows_win(self) -> bool:
         splitter = self._rows.latest
         if self._pool.fixed or self._rows_obstacle or splitter is None:
@@ -228,12 +231,19 @@ class ModelWays:
         self._whole_obstacle = _Obstacle(error, for_now)
 
     def explain(self, is_over: bool = False) -> None:
-        """Say why the model trains alone, once its loop has shown which obstacle decides."""
+        """Say why the model trains alone, and what `--delay` would save."""
+        if self._rows_obstacle or self._whole_obstacle:
+            self._explain_obstacles(is_over)
+        if self._pool.peers and delay_advice.is_open(self._pool):
+            workloads = [self._whole.workload, *self._rows.workloads]
+            if self._delay_forecast.is_due(workloads, is_over) and self._could_delay():
+                advise_on_delay(workloads)
+
+    def _explain_obstacles(self, is_over: bool) -> None:
+        """Name the obstacle that decides, once the loop has shown which one that is."""
         rows = self._rows_obstacle
         whole = self._whole_obstacle
         loop = self._whole.loop
-        if rows is None and whole is None:
-            return
         if self._do_whole_calls_serve():
             if loop.length:  # until a window has ended, the loop only may accumulate
                 self._explain_whole_calls(rows, whole)
@@ -294,8 +304,9 @@ class ModelWays:
         obstacle = self._why_not_whole() or obstacle_in_weights(loop.params)
         if obstacle is not None:
             return f"Batches can't alternate either, since {self._describe(obstacle)}"
-        if loop.steps_each_pass(needs_optimizer=False):
-            return TRY_DELAY
+        if loop.steps_each_pass:
+            # With fixed parts, no later line can say what the delay would save.
+            return f"{_ACCUMULATE}. {_TRY_DELAY}" if self._pool.fixed else _ACCUMULATE
         if loop.length == 1 and loop.passes_per_step > 1:
             return _USES_EACH_GRADIENT.format(loop.passes_per_step)
         return ""

@@ -9,7 +9,10 @@ from thinwire.share._script.state import State
 from thinwire.share._transport.codec import size_of
 
 _BEARABLE = 0.03
-"""The part of one PC's step that a joiner may wait for its link, with adapters or in lockstep."""
+"""The part of one PC's step that a joiner may wait for its link in lockstep."""
+
+LEAST_BITS = 8
+"""Fewer need `--bits`. They end beyond the seeds' spread in benchmarks/sharing/quantization.py."""
 
 CPU_CODING = 5e8
 CARD_CODING = 1e10
@@ -37,14 +40,12 @@ class Load:
         piece: The seconds of one piece, of which the forward pass takes about a third. It is 0 in
             lockstep, where computing hides next to nothing.
         step: The seconds of the whole pass on one PC.
-        of_adapters: Whether a Trainer trains adapters, which bear two bits and the delay.
         awaits_weights: Whether a joiner needs all weights before it begins, as compiled code does.
     """
 
     count: int
     piece: float
     step: float
-    of_adapters: bool = False
     awaits_weights: bool = False
 
     def wait(self, precision: Precision, rate: float) -> float:
@@ -63,13 +64,10 @@ class Load:
         unfelt = 0.002 if self.piece else max(0.002, _BEARABLE * self.step)
         # A large frozen head, as a language model's, takes up to half of a pass and hides nothing.
         halved = replace(self, piece=self.piece / 2)
-        for bits, load in ((32, halved), (16, halved), (8, self)):
-            if load.wait(Precision(bits), rate) <= unfelt:
+        for bits in (32, 16):
+            if halved.wait(Precision(bits), rate) <= unfelt:
                 return Precision(bits)
-        for bits in (4, 2):
-            if not self.of_adapters or self.wait(Precision(bits), rate) <= _BEARABLE * self.step:
-                return Precision(bits)
-        return Precision(2, is_delayed=True)
+        return Precision(LEAST_BITS)
 
     def choose_for_all(self, rates: list[float], present: Precision | None) -> Precision:
         """That of the slowest link which is of any use. A rate that wavers changes nothing."""

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from thinwire.share._dealing.dealer import MIN_GAIN, Speed
 from thinwire.share._dealing.precision import Load, Precision
 from thinwire.share._dealing.speeds import Speeds
+from thinwire.share._pool import delay_advice
 from thinwire.share._pool.replicas import Replica, Replicas
 from thinwire.share._pool.roster import Roster
 
@@ -68,6 +69,28 @@ class Planning:
         self._working = working
         return working, speeds if is_repeated else self._with_catching_up(speeds, work, seconds)
 
+    def advise_on_stale_weights(self, work: float, piece: float, seconds: PlanSeconds) -> None:
+        """After a Trainer's `hosts_for`, say what `--delay` would save of the joiners' waits."""
+        working = self._working
+        precision = self.precision
+        if precision.bits > 8 or not delay_advice.is_open(self._pool):
+            return
+        load = self._load(working, work, piece)
+        stale = dataclasses.replace(precision, is_delayed=True)
+        waits = (self._replicas.waits(load, each, working) for each in (precision, stale))
+        savings = [present - shorter for present, shorter in zip(*waits, strict=True)]
+        if max(savings, default=0.0) < MIN_GAIN * load.step:  # which spares most steps two plans
+            return
+        speeds, _ = self._foresee(working, work, piece)
+        faster = speeds[:1]
+        for speed, saving in zip(speeds[1:], savings, strict=True):
+            faster.append(dataclasses.replace(speed, delay=max(0.0, speed.delay - saving)))
+        cost = self._speeds.cost
+        present = min(load.step, seconds(working, speeds, precision) + cost)
+        speed_up = present / (seconds(working, faster, stale) + cost)
+        subject = f"the passes of {self._replicas.name}"
+        delay_advice.advise(self._pool, subject, speed_up, in_trainer=True)
+
     def _with_catching_up(
         self, speeds: list[Speed], work: float, seconds: PlanSeconds
     ) -> list[Speed]:
@@ -124,7 +147,6 @@ class Planning:
             count=replicas.stream.reference.count,
             piece=pace * min(slowness * piece, work / (1 + len(joiners))),
             step=pace * work,
-            of_adapters=replicas.of_adapters,
             awaits_weights=any(replica.peer.awaits_weights for replica in joiners),
         )
 

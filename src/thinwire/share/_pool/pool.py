@@ -199,6 +199,10 @@ class Pool:
             self._said.add(key or text)
             self.say(text)
 
+    def has_said(self, key: Hashable) -> bool:
+        """Whether `say_once` has said a text with this key."""
+        return key in self._said
+
     def close(self) -> None:
         """Dismiss the joiners."""
         peers = self.poll()

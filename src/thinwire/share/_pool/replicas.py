@@ -17,13 +17,7 @@ import torch
 from thinwire._base.allocator import keep_freed_memory
 from thinwire._base.devices import spare_memory
 from thinwire._base.printing import printable
-from thinwire.share._dealing.precision import (
-    CPU_COPYING,
-    GPU_COPYING,
-    Load,
-    Precision,
-    trains_adapters,
-)
+from thinwire.share._dealing.precision import CPU_COPYING, GPU_COPYING, Load, Precision
 from thinwire.share._errors import MalformedError, UndividableError
 from thinwire.share._joiner.worker import Task
 from thinwire.share._joiner.written import MAX_NAMES
@@ -104,7 +98,6 @@ class Replicas:
         self.pool = pool
         self.in_trainer = "<trainer>" in state.roots
         self.is_on_cpu = state.device.type == "cpu"
-        self.of_adapters = False
         self.largest = LargestBatch()
         self.least_rows = 1
         self.num_effects = 0
@@ -221,7 +214,6 @@ class Replicas:
         if len(state.trained) > self._num_trained:  # an unfrozen layer keeps its activations
             self._num_trained = len(state.trained)
             self.largest.forget()
-        self.of_adapters = self.in_trainer and trains_adapters(state)
         self._begin_streams(state.params)
         for replica in self._replicas.values():
             replica.version = None

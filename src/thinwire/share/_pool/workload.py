@@ -92,6 +92,7 @@ class Workload:
         num_divided: The number of passes that were sent out.
         num_discarded: The number of gradients that the script is known to have thrown away.
         planned_pace: The last plan's seconds for each unit of work. None before the first plan.
+        planned_work: The work of the pass that this plan was for.
         exchange_pace: The last measured `Speeds.cost` for each unit of work. A rest keeps it.
         obstacle: Why its passes can only go whole to a faster joiner. The user is told if none is.
     """
@@ -107,6 +108,7 @@ class Workload:
         self.checks = Checks(replicas, self.speeds, self._agenda)
         self.planning = Planning(replicas, self.speeds)
         self.planned_pace: float | None = None
+        self.planned_work = 0.0
         self.exchange_pace = 0.0
         self.obstacle: UndividableError | None = None
         self.num_divided = 0
@@ -292,6 +294,7 @@ class Workload:
         saves_time |= self.pool.fixed
         self._log_plan(seconds, speeds, whole, saves_time)
         self.planned_pace = (seconds if saves_time else alone) / whole
+        self.planned_work = whole
         num_rests = self._agenda.num_rests
         # The first attempt has admitted the joiners and loaded libraries, which no later one does.
         steps_lost = self._seconds_lost(seconds - alone) / alone if num_rests else 0.0
@@ -378,7 +381,7 @@ class Workload:
             f"{who}' weights and gradients travel in {bits} bits, with error feedback "
             "(--bits 32 sends exact values)": is_rounded and bits < 32,
             "joiners compute with the weights of the step before, moved on along their last change "
-            "(--bits 4 without --delay turns that off)": is_rounded and is_stale,
+            "(--delay)": is_rounded and is_stale,
         }
         for text in filter(differences.get, differences):
             self.pool.say_once(f"unlike on one PC, {text}")

@@ -246,6 +246,8 @@ class MicroBatches:
             return self._seconds(counts if is_known else self._most_rows, costs, speeds)
 
         replicas, speeds = workload.planning.hosts_for(passed, sum(costs), max(costs), seconds)
+        if not workload.obstacle:  # or `--delay` would end the offloading
+            workload.planning.advise_on_stale_weights(sum(costs), max(costs), seconds)
         if is_in_rounds:
             indices = indices[: len(speeds)]
             del costs[len(speeds) :], counts[len(speeds) :]

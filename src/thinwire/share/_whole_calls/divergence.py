@@ -14,8 +14,7 @@ _FACTOR = 10
 
 WARNING = (
     "warning: the loss has risen more than tenfold with delayed gradients, which may be the "
-    "cause. A warm-up or a lower learning rate would help, and --bits 32 without --delay turns "
-    "them off"
+    "cause. A warm-up or a lower learning rate would help, or else leave out --delay"
 )
 
 

@@ -88,15 +88,16 @@ class Loop:
         """The fewest backward passes that a recent step has had. 0 until one has been seen."""
         return min(self._steps, default=0)
 
-    def steps_each_pass(self, needs_optimizer: bool) -> bool:
+    @property
+    def steps_each_pass(self) -> bool:
         """Whether each gradient makes one step, so that it can make the next one instead.
 
         Sharpness-aware training reads two gradients for a step, and a GAN has another model's pass.
         """
         if self._has_company or not self._has_single_passes:
             return False
-        if not self._steps:
-            return not needs_optimizer
+        if not self._steps:  # as with an optimizer that isn't torch's
+            return True
         return min(self._steps) == 1 and self._since_step <= _MAX_SKIPPED
 
     def follow(self, params: Sequence[torch.Tensor]) -> None:

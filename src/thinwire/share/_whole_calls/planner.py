@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import functools
 import statistics
 from collections import Counter, deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from thinwire.share._dealing.dealer import Speed, is_worth_offloading
+from thinwire.share._dealing.dealer import Speed
 from thinwire.share._dealing.precision import Precision
 from thinwire.share._dealing.turns import HORIZON, CallTimes, deal_cycle, deal_fixed, deal_window
 from thinwire.share._pool.replicas import Replica
@@ -16,9 +15,6 @@ from thinwire.share._pool.workload import Workload
 from thinwire.share._script.devices import Stopwatch
 from thinwire.share._transport.codec import size_of
 from thinwire.share._whole_calls.loop import Loop
-
-_DELAY_GAINS = (0.05, 0.1)
-"""The part of an offloaded step that the delay must save to go on, and to come back."""
 
 
 @dataclass(frozen=True)
@@ -43,15 +39,9 @@ class CallPlanner:
 
     It holds the hosts of the calls that are planned and not yet made. The way calls `next` for each
     call, `note_own` after a call on the first host, and `forget` when a plan no longer holds.
-
-    Attributes:
-        allows_delay: Whether the first host has the memory for the delay. The way sets it.
-        needs_delay: False while a faster joiner ends each call as soon without the delay.
     """
 
     def __init__(self, workload: Workload, loop: Loop):
-        self.needs_delay = True
-        self.allows_delay = True
         self._workload = workload
         self._loop = loop
         self._planned: deque[Replica | None] = deque()
@@ -108,10 +98,6 @@ class CallPlanner:
         hosts = [None, *replicas]
         if workload.pool.fixed:
             return [hosts[index] for index in self._by_parts(hosts, speeds, min(left, HORIZON))]
-        if is_delayed or not self.needs_delay:
-            self.needs_delay = self._does_delay_win(replicas, speeds, work, may_wait)
-            if is_delayed and not self.needs_delay:
-                return []
         times = self._call_times(replicas, speeds, work, workload.precision, is_delayed)
         order, _ = (
             deal_cycle(times, may_wait)
@@ -123,22 +109,6 @@ class CallPlanner:
             seconds, speeds, work, is_offloaded=length == 1, is_idle=all(order)
         )
         return [hosts[index] for index in order] if is_worth else []
-
-    def _does_delay_win(
-        self, replicas: Sequence[Replica], speeds: Sequence[Speed], work: float, may_wait: bool
-    ) -> bool:
-        """Whether delayed gradients beat giving each call to the fastest host."""
-        workload = self._workload
-        if workload.pool.settings.delay:
-            return True
-        alone = speeds[0].seconds(work)
-        times = functools.partial(self._call_times, replicas, speeds, work, workload.precision)
-        _, offloaded = deal_window(1, times(is_delayed=False), False)
-        if not is_worth_offloading(offloaded * alone, alone):
-            return True
-        _, delayed = deal_cycle(times(is_delayed=True), may_wait)
-        needed = _DELAY_GAINS[0] if self.needs_delay else _DELAY_GAINS[1]
-        return self.allows_delay and delayed < (1 - needed) * offloaded
 
     def _by_parts(
         self, hosts: Sequence[Replica | None], speeds: Sequence[Speed], count: int

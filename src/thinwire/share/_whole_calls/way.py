@@ -130,9 +130,7 @@ class WholeCalls:
         return bool(self._owed) or self._errors.is_waiting
 
     def set_mode(self, mode: Mode) -> None:
-        """Say what is to become of the next calls. They are delayed only where that is faster."""
-        if mode is Mode.DELAYED and not self._planner.needs_delay:
-            mode = Mode.EXACT
+        """Say what is to become of the next calls."""
         self._mode = mode
         if mode is not Mode.DELAYED:
             self._delay.end()
@@ -257,11 +255,10 @@ class WholeCalls:
         if not self.workload.num_divided and (obstacle := obstacle_in_weights(state.params)):
             raise obstacle
         size = _size(state)
-        self._planner.allows_delay = self._memory.allows_delay(state.device, size)
         may_wait = self._memory.allows_waiting(state.device, size, is_delayed)
         may_wait = may_wait and not self._errors.has_overwritten
         assignment = self._planner.next(replicas, work, is_delayed, may_wait)
-        if is_delayed and self._planner.needs_delay and not self._planner.allows_delay:
+        if is_delayed and not self._memory.allows_delay(state.device, size):
             raise FullGpuError("the weights that delayed gradients need")
         if not may_wait:
             self._profile.copies.forget()
@@ -295,7 +292,7 @@ class WholeCalls:
         elif is_delayed:
             text += (
                 ". Unlike on one PC, each gradient counts one step late, and is computed at "
-                "predicted weights (--bits 32 without --delay turns that off)"
+                "predicted weights (--delay)"
             )
         else:
             text += ", and add the gradients"
