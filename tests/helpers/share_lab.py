@@ -4,7 +4,8 @@ One server has imported the libraries, so a scenario costs little more than its 
 calls `track(model)` before it trains, and `record(values)` for whatever else must be equal. `HOST`
 is "python", "first", or a joiner's name, and `ENGINE` that host's end. With a `rate` for the link
 in bytes a second, the time is simulated, and passes by the script's calls of `spend(seconds)`.
-That link is the first host's, and all remote joiners share it.
+That link is the first host's, and all remote joiners share it. `jot(path, *words)` appends a line
+to a file unseen, since a pass that is seen to write stays on the first host.
 
 With `local=True`, or a list of names, joiners use shared memory as those of `--devices` do, also
 for the smallest tensors. `SHARE_LAB_LOCAL=1` makes that the default of all runs in real time.
@@ -64,8 +65,7 @@ def tempt(place):
         return
     # In turn, because chance would now and then leave a rare place without one of the kinds.
     kind = ["kill", "freeze", "cut", "freeze", "cut"][faults.read_text().count(place) % 5]
-    with faults.open("a") as file:
-        print(HOST, kind, place, os.getpid(), file=file)
+    jot(faults, HOST, kind, place, os.getpid())
     if kind == "cut":
         links[-1].close()
     else:
@@ -182,6 +182,12 @@ def _weights(models):
     return torch.cat([param.detach().cpu().double().flatten() for param in params])
 
 
+def _jot(path, *words):
+    file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    os.write(file, f"{' '.join(map(str, words))}\n".encode())
+    os.close(file)
+
+
 def _fork(folder, host, around, rate=None, has_local=False, variables=None):
     if pid := os.fork():
         return pid
@@ -208,6 +214,7 @@ def _fork(folder, host, around, rate=None, has_local=False, variables=None):
 
         torch.manual_seed(0)
         names = dict(HOST=host, track=track, record=record, torch=torch, nn=torch.nn, os=os)
+        names["jot"] = _jot
         options = {}
         if has_local:
             from thinwire.share._memory import heap

@@ -147,29 +147,108 @@ def test_a_trainer_runs_out_of_memory_in_the_step_of_python(share):
     assert result.shared["records"]
 
 
-def test_the_run_names_all_that_lacks_a_joiners_entries(share):
-    script = """
-        import csv, logging, sys, tempfile, warnings
-        from torch.utils.tensorboard import SummaryWriter
-        board = SummaryWriter("board")
-        table = csv.writer(open("table.csv", "w"))
-        logger = logging.getLogger("mine")
-        logger.addHandler(logging.FileHandler("mine.log"))
-        class Net(nn.Linear):
-            def forward(self, x):
-                loss = super().forward(x).square().mean()
-                table.writerow([loss.item()])
-                logger.warning("a batch")
-                board.add_scalar("loss", loss)
-                torch.save(x, f"batch{int(1e6 * x[0, 0].abs())}.pt")
-                print("a batch")
-                return loss
-        loop(track(Net(8, 1)), torch.randn(16, 6, 8), 4)
-    """
-    result = share(script)
-    result.is_pythons(says="To keep it whole, return the values from the model")
-    for name in ("table.csv", "mine.log", "TensorBoard", ".pt", "the terminal"):
-        assert result.output.count(f"{name} is incomplete") == 1
+WRITERS = """
+import csv, logging
+from torch.utils.tensorboard import SummaryWriter
+kept = open("kept.txt", "w", buffering=1)
+table = csv.writer(open("table.csv", "w", buffering=1), delimiter=";")
+named = csv.DictWriter(open("named.csv", "w", buffering=1), ["line"])
+logger = logging.getLogger("mine")
+logger.addHandler(logging.FileHandler("mine.log"))
+logger.propagate = False
+board = SummaryWriter("board")
+board.file_writer.event_writer.add_event = lambda x: jot("events", x.summary.value[0].tag)
+
+def appended(line):
+    with open("appended.txt", "a") as file:
+        file.write(line)
+
+def swallowed(line):
+    try:
+        appended(line)
+    except Exception:
+        pass
+
+WRITE = {{
+    "appended": appended,
+    "swallowed": swallowed,
+    "kept": lambda line: print(line, file=kept),
+    "table": lambda line: table.writerow([line, 1]),
+    "named": lambda line: named.writerow(dict(line=line)),
+    "logged": lambda line: logger.warning(line),
+    "saved": lambda line: torch.save(0, f"{{line}}.pt"),
+    "tracked": lambda line: board.add_scalar(line, 0),
+}}
+
+class Net(nn.Linear):
+    def forward(self, x):
+        for row in x[:, 0].tolist():
+            if row >= {least}:
+                WRITE[{kinds}[int(row) % len({kinds})]](f"{{len(x)}}_{{row:.0f}}")
+        return super().forward(x / 1000).square().mean()
+
+class Plain(hf.Trainer):
+    _get_train_sampler = lambda *_: None  # so the batches keep their order
+    def compute_loss(self, model, inputs, **_):
+        return model(inputs["x"])
+
+net = track(Net(8, 1))
+"""
+
+RARE_ROWS = """
+# Two batches that write for each kind of file, by a sample of the first host and of the joiner.
+batches = torch.randn(CALLS, 6, 8)
+for number in range(16):
+    batches[CALLS // 2 + 1 + CALLS // 32 * number, 5 * (number // 8), 0] = 1000 + number
+"""
+
+KINDS = ["appended", "swallowed", "kept", "table", "named", "logged", "saved", "tracked"]
+
+TRAININGS = {
+    "split": "loop(net, batches)",
+    "alternating": "loop(net, batches, 4)",
+    "Trainer": "fit(Plain, net, range(len(batches)), 1, 3, "
+    "data_collator=lambda numbers: dict(x=batches[numbers[0]]))",
+}
+
+
+def written_files(result, host):
+    files = (result.folder / host).iterdir()
+    return {x.name: x.suffix == ".pt" or x.read_text() for x in files if x.is_file()}
+
+
+@pytest.mark.parametrize(
+    ("training", "kind", "name"),
+    [
+        ("split", "table", "table.csv"),
+        ("alternating", "tracked", "TensorBoard"),
+        ("Trainer", "appended", "appended.txt"),
+    ],
+)
+def test_a_pass_that_always_writes_stays_on_the_first_host(share, training, kind, name):
+    writers = WRITERS.format(least=-99, kinds=[kind])
+    result = share(writers, "batches = torch.randn(24, 6, 8)", TRAININGS[training])
+    result.is_pythons(part=0, says=f"its pass writes to {name}. Writing in the loop")
+    assert written_files(result, "first") == written_files(result, "python")
+
+
+@pytest.mark.parametrize("training", TRAININGS)
+def test_a_pass_that_seldom_writes_leaves_the_files_of_python_and_is_shared(share, training):
+    rows = RARE_ROWS.replace("CALLS", "480" if training == "Trainer" else "192")
+    result = share(WRITERS.format(least=1000, kinds=KINDS), rows, TRAININGS[training])
+    result.is_pythons(part=0.3)
+    files = written_files(result, "python")
+    assert len(files) == 8
+    assert all(files.values())
+    assert written_files(result, "first") == files
+    assert "computes nothing" not in result.output
+
+
+def test_a_pass_that_begins_to_write_in_every_step_ends_the_sharing(share):
+    rows = "batches = torch.randn(40, 6, 8); batches[20:, :, 0] = 1000"
+    result = share(WRITERS.format(least=1000, kinds=["kept"]), rows, TRAININGS["split"])
+    result.is_pythons(part=0.15, says="Net trains on first alone: its pass writes to kept.txt")
+    assert written_files(result, "first") == written_files(result, "python")
 
 
 def test_a_trainer_that_follows_the_advice_gets_a_whole_file(share):
@@ -185,8 +264,6 @@ def test_a_trainer_that_follows_the_advice_gets_a_whole_file(share):
             def compute_loss(self, model, inputs, **_):
                 warnings.warn(f"{inputs['x'][0, 0]}")
                 tempfile.TemporaryFile().close()
-                with open("steps.txt", "a") as file:
-                    print("a batch", file=file)
                 losses = model(inputs["x"])[:, 0].square()
                 seen.extend(zip(inputs["number"].tolist(), losses.tolist()))
                 return losses.mean()
@@ -198,10 +275,19 @@ def test_a_trainer_that_follows_the_advice_gets_a_whole_file(share):
         fit(Noting, track(nn.Linear(8, 1)), points, callbacks=[Writing])
     """
     result = share(script)
-    result.is_pythons(says="steps.txt is incomplete")
-    assert "append plain values to a list" in result.output
-    assert result.output.count("is incomplete") == 1
+    result.is_pythons()
     assert len(result.shared["records"]) == 2 * 96
+
+
+def test_a_pass_that_prints_is_shared(share):
+    script = """
+        class Net(nn.Linear):
+            def forward(self, x):
+                print("a batch")
+                return super().forward(x).square().mean()
+        loop(track(Net(8, 1)), torch.randn(16, 6, 8))
+    """
+    share(script).is_pythons(says="what a pass of Net prints on a joiner appears only there")
 
 
 NAMED = """

@@ -218,7 +218,7 @@ def test_trials_leave_the_first_hosts_training_as_it_is(share, name):
 COUNTING = """
 class Model(Net):
     def forward(self, x, labels):
-        print(len(x), file=open("passes", "a"))
+        jot("passes", len(x))
         return super().forward({x}, labels)
 {train}(Model())
 """
@@ -254,7 +254,7 @@ def test_a_cut_that_kills_a_joiners_card_is_not_tried_again(share):
         class Graph(nn.Linear):
             def forward(self, x, edges):
                 if len(x) < 12:  # as an index out of range does
-                    print(HOST, file=open("../deaths", "a"))
+                    jot("../deaths", HOST)
                     torch.zeros = None if HOST == "first" else lambda *_, **__: x.view(-7)
                 return super().forward(x).index_select(0, edges)
         def wait(step):
@@ -534,7 +534,7 @@ def test_the_twentieth_model_of_a_search_is_shared_as_the_first_is(share):
     result = share("""
         class Model(Net):
             def forward(self, x, labels):
-                HOST == "first" and print(len(x), file=open("passes", "a"))
+                HOST == "first" and jot("passes", len(x))
                 return super().forward(x, labels)
         for trial in range(20):
             loop(Model(), steps=12)

@@ -428,6 +428,8 @@ register(
     ),
     Row("builtins", "open", _STEP_WRITES),
     Row("io", "open", _STEP_WRITES),
+    Row("io.TextIOWrapper", "write", "to stop a divided pass before it writes to an open file"),
+    Row("logging.FileHandler", "emit", "to stop a divided pass before it writes to a log"),
     Row("torch", "save", _STEP_WRITES, "skip"),
     Row("safetensors.torch", "save_file", _STEP_WRITES, "skip"),
     Row("cv2", "imwrite", _STEP_WRITES, "skip"),

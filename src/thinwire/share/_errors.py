@@ -57,6 +57,17 @@ class FullGpuError(UndividableError):
         super().__init__(f"this GPU has no room for {need}", advice)
 
 
+class WritesError(UnfitError):
+    """A pass writes to a file or a tracker, which only the script's own, whole pass may do."""
+
+    def __init__(self, name: str):
+        advice = (
+            "Writing in the loop or in a callback, from values that the pass returns or appends to "
+            "a list, would help"
+        )
+        super().__init__(f"its pass writes to {name}", advice)
+
+
 def describe_obstacle(error: Exception, with_advice: bool = True) -> str:
     """Why an error leaves work to the first host."""
     if not isinstance(error, UndividableError):

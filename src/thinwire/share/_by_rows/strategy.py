@@ -39,6 +39,7 @@ from thinwire.share._joiner.trials import fitting_rows
 from thinwire.share._pool.checks import Check
 from thinwire.share._pool.replicas import Replica
 from thinwire.share._pool.workload import Workload
+from thinwire.share._pool.writes import stopping_writes
 from thinwire.share._script.random import Draws, Generators, GpuDraws, python_generators
 from thinwire.share._script.rows import NORM_ROWS, cost_of, cuts_of, trial_parts
 from thinwire.share._script.state import State
@@ -244,7 +245,7 @@ class CallByRows:
         if self.plan.has_noise and not generators.is_of_cpu:
             skipping = splitter.gpu_draws.skipping(state.device, self.inputs, own_rows)
         try:
-            with skipping, guarding_consumables(state):
+            with skipping, stopping_writes(state), guarding_consumables(state):
                 output, joined = deal.run()
         except OutOfStepError:
             self.plan.why_local = "the machines choose different layers"

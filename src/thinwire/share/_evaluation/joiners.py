@@ -280,6 +280,8 @@ class Joiners:
         text = printable(" ".join(failure.text.split()), lines=False)
         if failure.cause == "undividable":
             raise UndividableError(text, printable(failure.advice, lines=False))
+        if failure.cause == "writes":
+            raise UndividableError(f"its step writes to {text}")
         reason = "a batch doesn't fit its memory" if failure.cause == "memory" else text
         self._dismiss(evaluator, reason or "it has failed")
 

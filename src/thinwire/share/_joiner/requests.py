@@ -203,10 +203,12 @@ class Session:
         self._sums = {key: x for key, x in self._sums.items() if key[0] >= message.request}
         exchange = Exchange(self._next, receive_sums, send, stop_if_cancelled)
         try:
-            with self._written.noting() as names:
+            with self._written.noting() as writes:
                 reply, content = self._compute(message, tensors, exchange)
-            if isinstance(reply, Done):
-                reply.written = [name[-200:] for name in names]
+            if writes.name and isinstance(message, Work | Resume):
+                reply, content = Failed(cause="writes", text=writes.name[-200:]), []
+            elif isinstance(reply, Done):
+                reply.has_printed = writes.has_printed
         except LinkClosedError:
             raise
         except Exception as error:

@@ -1,7 +1,7 @@
 """Notices what a pass writes: files, the terminal, and trackers such as TensorBoard.
 
-What a joiner's pass writes stays on the joiner, and a joiner may not choose what the first host
-writes. So the first host gets only the names, and tells the user. Nothing here needs torch.
+A joiner may not choose what the first host writes. So a pass that has written to a file or a
+tracker on a joiner doesn't count, and the first host computes it. Nothing here needs torch.
 """
 
 from __future__ import annotations
@@ -14,16 +14,12 @@ import sys
 import traceback
 import weakref
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import Any
 
 from thinwire._base import log
 from thinwire._base.patches import TRACKERS
 from thinwire._base.patching import patch, this_thread
-
-TERMINAL = "the terminal"
-
-MAX_NAMES = 8
-"""A pass may write a file for each sample."""
 
 Note = Callable[[str, Any], None]
 """Gets a path that is written, and the file if that stays open."""
@@ -35,7 +31,12 @@ _HOUSEKEEPING = (
 _OF_STANDARD_LIBRARY = ("importlib", "tempfile", "warnings", "_py_warnings")
 """What these packages write is a compiler's cache, a warning or the like, and no result."""
 
-_WRAPPERS = (__name__, "thinwire._base.patching", "thinwire.hosts._share.overlay")
+_WRAPPERS = (
+    __name__,
+    "thinwire._base.patching",
+    "thinwire.hosts._share.overlay",
+    "thinwire.share._pool.writes",
+)
 
 _NATIVE_WRITERS = {
     "torch.save": (1, "f"),
@@ -77,14 +78,35 @@ def noting_native_writes(note: Note) -> Iterator[None]:
         yield
 
 
+@contextlib.contextmanager
+def noting_trackers(note: Note) -> Iterator[None]:
+    """Note each entry for one of the `TRACKERS` that have been imported."""
+
+    def track(tracker: str, plain: Callable[..., Any], /, *args: Any, **more: Any) -> Any:
+        note(tracker, None)
+        return plain(*args, **more)
+
+    with contextlib.ExitStack() as patches:
+        for owner, (tracker, functions) in TRACKERS.items():
+            module, _, inner = owner.partition(":")
+            found = sys.modules.get(module)
+            with contextlib.suppress(AttributeError):  # as in a script that has started no run
+                found = operator.attrgetter(inner)(found) if inner else found
+                for function in functions.split() if found is not None else ():
+                    target = f"{owner.replace(':', '.')}.{function}"
+                    around = functools.partial(track, tracker)
+                    patches.enter_context(patch(target, around, on=found))
+        yield
+
+
 def _note_path(note: Note, path: Any, file: Any) -> None:
-    if isinstance(path, str | bytes | os.PathLike) and _is_result():
+    if isinstance(path, str | bytes | os.PathLike) and is_result():
         name = os.fsdecode(path)
         if name != os.devnull:
             note(name, file)
 
 
-def _is_result() -> bool:
+def is_result() -> bool:
     """Whether the present write is the script's or the model's, by the code that has made it."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
         module = str(frame.f_globals.get("__name__"))
@@ -94,6 +116,18 @@ def _is_result() -> bool:
         if not (module in _WRAPPERS or package in sys.stdlib_module_names):
             return package not in _HOUSEKEEPING
     return False
+
+
+@dataclass
+class Writes:
+    """What one request has written.
+
+    Attributes:
+        name: That of the first file or tracker. Empty if there was none.
+    """
+
+    name: str = ""
+    has_printed: bool = False
 
 
 class Written:
@@ -106,7 +140,7 @@ class Written:
     def __init__(self) -> None:
         self._files: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
         self._positions: dict[Any, int] = {}
-        self._names: dict[str, None] | None = None  # while a request runs
+        self._writes: Writes | None = None  # while a request runs
         self._patches = contextlib.ExitStack()
 
     def watch_script(self) -> None:
@@ -120,46 +154,38 @@ class Written:
             with log.tolerating(f"watching {stream}"):  # the script may have put anything there
                 printed = patch(f"sys.{stream}.write", self._print, on=getattr(sys, stream))
                 self._patches.enter_context(printed)
-        for owner, (tracker, functions) in TRACKERS.items():
-            module, _, inner = owner.partition(":")
-            found = sys.modules.get(module)
-            with contextlib.suppress(AttributeError):  # as in a script that has started no run
-                found = operator.attrgetter(inner)(found) if inner else found
-                for function in functions.split() if found is not None else ():
-                    target = f"{owner.replace(':', '.')}.{function}"
-                    around = functools.partial(self._track, tracker)
-                    self._patches.enter_context(patch(target, around, on=found))
+        self._patches.enter_context(noting_trackers(self._note_file))
 
     def close(self) -> None:
         """Leave all libraries as they were."""
         self._patches.close()
 
     @contextlib.contextmanager
-    def noting(self) -> Iterator[dict[str, None]]:
-        """Gives an ordered set, which has the names of all that the block has written to."""
-        names = self._names = {}
+    def noting(self) -> Iterator[Writes]:
+        """Gives a record, which is complete once the block has ended."""
+        writes = self._writes = Writes()
         self._positions = self._read_positions()
         try:
-            yield names
+            yield writes
         finally:
             self._note_moved_files()
-            self._names = None
+            self._writes = None
 
     @contextlib.contextmanager
     def ignoring(self) -> Iterator[None]:
         """Around thinwire's own lines, which a script may copy from the terminal into its log."""
         self._note_moved_files()
-        names = self._names
-        self._names = None
+        writes = self._writes
+        self._writes = None
         try:
             yield
         finally:
-            self._names = names
+            self._writes = writes
             self._positions = self._read_positions()
 
     def _note(self, name: str) -> None:
-        if self._names is not None and len(self._names) < MAX_NAMES:
-            self._names[name] = None
+        if self._writes is not None:
+            self._writes.name = self._writes.name or name
 
     def _note_file(self, path: str, file: Any) -> None:
         # The joiner's folder is a copy of the first host's.
@@ -169,13 +195,9 @@ class Written:
             self._files[file] = name
 
     def _print(self, plain: Callable[..., Any], *args: Any) -> Any:
-        if self._names is not None and _is_result():
-            self._note(TERMINAL)
+        if self._writes is not None and is_result():
+            self._writes.has_printed = True
         return plain(*args)
-
-    def _track(self, tracker: str, plain: Callable[..., Any], /, *args: Any, **more: Any) -> Any:
-        self._note(tracker)
-        return plain(*args, **more)
 
     def _read_positions(self) -> dict[Any, int]:
         """A CSV writer holds its file's `write`, so only the position shows all writes."""

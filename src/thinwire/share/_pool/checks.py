@@ -33,6 +33,7 @@ from thinwire.share._pool import pending
 from thinwire.share._pool.replicas import PATIENCE, Replica, Replicas
 from thinwire.share._pool.scheduler import Agenda
 from thinwire.share._pool.standing import Standing
+from thinwire.share._pool.writes import stopping_writes
 from thinwire.share._script.devices import finished
 from thinwire.share._script.random import Generators
 from thinwire.share._script.state import State
@@ -136,7 +137,11 @@ class Check:
         self.requests = {replica: [request] for replica, request in requests.items()}
         replicas.holder = weakref.WeakMethod(self.is_recording)
         if self.terms.is_deterministic:
-            with running_statistics(state) as still, guarding_consumables(still):
+            with (
+                running_statistics(state) as still,
+                stopping_writes(still),
+                guarding_consumables(still),
+            ):
                 extra = extra_pass(still)
             self.give(Cue(extra.grad_outputs))
             self.finish(result_of(state, [extra], extra.sketches))
@@ -149,7 +154,7 @@ class Check:
         if not self.is_recording():
             return
         state = pass_.state
-        with undone(state), guarding_consumables(state):
+        with undone(state), stopping_writes(state), guarding_consumables(state):
             began = finished(state.device)
             if grad_outputs_for is None:
                 self.give(Cue({}, Generators(state.device)))

@@ -61,13 +61,15 @@ class Pending:
             verify(reply)
         except (MalformedError, NotFiniteError) as error:
             return self.give_up(error)
-        self.tell_written()
+        self.tell_printed()
         return reply
 
-    def tell_written(self) -> None:
-        """Say which of the first host's files and trackers lack what the joiner has written."""
-        for name in getattr(self.request.reply, "written", ()):
-            self.replicas.tell_incomplete(printable(name, lines=False))
+    def tell_printed(self) -> None:
+        """Say that the first host's terminal lacks what the joiner has printed."""
+        if getattr(self.request.reply, "has_printed", False):
+            self.replicas.pool.say_once(
+                f"what a pass of {self.replicas.name} prints on a joiner appears only there"
+            )
 
     def note_time(self, seconds: float, elapsed: float) -> None:
         """Note the joiner's time of computing, and the time from the first host's start."""

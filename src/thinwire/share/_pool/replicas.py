@@ -6,7 +6,6 @@ import functools
 import itertools
 import math
 import operator
-import re
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -18,9 +17,8 @@ from thinwire._base.allocator import keep_freed_memory
 from thinwire._base.devices import spare_memory
 from thinwire._base.printing import printable
 from thinwire.share._dealing.precision import CPU_COPYING, GPU_COPYING, Load, Precision
-from thinwire.share._errors import MalformedError, UndividableError
+from thinwire.share._errors import MalformedError, UndividableError, WritesError
 from thinwire.share._joiner.worker import Task
-from thinwire.share._joiner.written import MAX_NAMES
 from thinwire.share._memory.copies import lock_pages
 from thinwire.share._pool.feed import Buffers, Feed, Update
 from thinwire.share._pool.largest import LargestBatch
@@ -110,7 +108,6 @@ class Replicas:
         self._num_gpus = max(1, trainer.args.n_gpu) if self.in_trainer else 1
         self._first_structure = pool.first_structures.setdefault(state.roots[""], self.structure)
         self._replicas: dict[Peer, Replica] = {}
-        self._incomplete: set[str] = set()
         self._layout: list[object] = []
         self._num_trained = len(state.trained)
         self._updated_at = 0
@@ -162,20 +159,6 @@ class Replicas:
         """Say why no joiner computes with this model, and what would help."""
         self.pool.reasons.tell(self.structure, self.name, reason, certainty)
 
-    def tell_incomplete(self, name: str) -> None:
-        """Say that a file or a tracker lacks what a joiner's pass has written to it."""
-        kind = re.sub(r"\d+", "", name)  # numbered files get one line
-        if kind in self._incomplete or len(self._incomplete) >= MAX_NAMES:
-            return
-        self._incomplete.add(kind)
-        advice = "return the values from the model, and write them in the loop"
-        if self.in_trainer:
-            advice = "append plain values to a list in the step, and write them in a callback"
-        self.pool.say_once(
-            f"unlike on one PC, {name} is incomplete: it lacks what a pass of {self.name} writes "
-            f"on a joiner. To keep it whole, {advice}"
-        )
-
     def note_failure(
         self, replica: Replica, reply: object, rows: int, in_check: bool = False
     ) -> None:
@@ -192,12 +175,17 @@ class Replicas:
                 self.pool.say_once(f"{name} has run out of memory, and gets smaller pieces")
             return
         reason = "its values aren't finite" if failure.cause == "overflow" else failure.text
+        advice = ""
+        if failure.cause == "writes":
+            error = WritesError(printable(failure.text, lines=False))
+            reason = str(error)
+            advice = error.advice
         # A GradScaler overflows on purpose, some 16 times in a row at worst.
         allowed = 10 * _MAX_FAILURES if failure.cause == "overflow" else _MAX_FAILURES
         replica.failures += allowed // _MAX_FAILURES if in_check else 1
         self.num_effects += failure.cause == "effects"
         if replica.failures >= allowed:
-            self.refuse(replica, reason)
+            self.refuse(replica, reason, advice)
         elif not in_check and not (failure.cause == "overflow" and self.pool.scale != 1):
             self.pool.say_once(
                 f"{self.pool.name} computes the share of {name} again: {' '.join(reason.split())}",

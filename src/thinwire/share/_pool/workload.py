@@ -33,6 +33,7 @@ from thinwire.share._errors import (
     SmallJoinersError,
     SurpriseError,
     UndividableError,
+    WritesError,
     describe_obstacle,
     log_error,
 )
@@ -117,6 +118,7 @@ class Workload:
         self._graphs = GraphSizes()
         self._num_surprises = 0
         self._num_full = 0
+        self._num_writes = 0
         self._has_paid = False
         self._is_idle = False
         self._overhead_at_rest = 0.0
@@ -220,6 +222,8 @@ class Workload:
             self._warn_of(overwritten)
             if isinstance(error, RepeatError):
                 return None
+            if isinstance(error, WritesError):
+                return self._note_write(error)
             if self._is_full(error):  # a check would need more memory still
                 return self.note_full()
             self._note_surprise(error)
@@ -520,6 +524,8 @@ class Workload:
     def _note_error(self, error: Exception) -> None:
         if self._is_full(error):
             return self.note_full()
+        if isinstance(error, WritesError):
+            return self._note_write(error)
         if not isinstance(error, InconclusiveError):
             return self.refuse(error)
         self._scheduler.rest(self._agenda, StepState.INCONCLUSIVE)
@@ -527,6 +533,14 @@ class Workload:
         if self._agenda.num_rests > 2:  # a GradScaler's first steps overflow on purpose
             reason = "its gradient is zero or not finite in the checks, which go on"
             self.on_alone(UndividableError(reason), False)
+
+    def _note_write(self, error: WritesError) -> None:
+        """The pass stays whole. A log of every hundredth step needn't end the sharing."""
+        self._num_writes += 1
+        if self._num_writes > 2 + self.num_divided / 10:
+            return self.refuse(error)
+        text = f"{self.pool.name} computes a step of {self.replicas.name} alone: {error}"
+        self.pool.say_once(text, (self.replicas.name, "writes"))
 
     def _note_surprise(self, error: Exception) -> None:
         """A divided pass has failed, and is repeated whole. That may not happen often."""

@@ -58,6 +58,11 @@ class Identity:
         # A later object may get the id of one that is gone.
         self._reference = weakref.ref(value) if type(value).__weakrefoffset__ else lambda: None
 
+    @property
+    def kind(self) -> type:
+        """The object's class."""
+        return self._key[1]
+
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Identity):
             return False

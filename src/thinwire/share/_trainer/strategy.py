@@ -25,6 +25,7 @@ from thinwire.share._pool.checks import Check
 from thinwire.share._pool.pending import Pending
 from thinwire.share._pool.replicas import Replica
 from thinwire.share._pool.workload import Workload
+from thinwire.share._pool.writes import stopping_writes
 from thinwire.share._script.data_parallel import chunking_of
 from thinwire.share._script.devices import finished
 from thinwire.share._script.gradients import through_hooks
@@ -334,6 +335,7 @@ class MicroBatches:
         try:
             self._send(state, task, deal[1:], 2 * len(pieces) * norms_at_start.nbytes)
             with (
+                stopping_writes(state),
                 guarding_consumables(state),
                 through_hooks(state.params if len(by_batch) == 1 else []),
             ):

@@ -187,23 +187,27 @@ class Done(Message, kw_only=True):
         seconds: The time of computing, without the waits for weights.
         rate: The bytes per second at which the joiner receives.
         awaits_weights: Whether the joiner needs all weights before it begins a task.
-        written: The files and trackers to which the stage has written on the joiner.
+        has_printed: Whether the script's code has printed on the joiner in this stage.
     """
 
     seconds: _Seconds
     rate: Annotated[float, msgspec.Meta(ge=1)] = math.inf
     awaits_weights: bool = False
-    written: Annotated[list[_Line], msgspec.Meta(max_length=16)] = []
+    has_printed: bool = False
 
 
 class Failed(Message, kw_only=True):
-    """A request has no result. After the cause "fatal", the joiner starts its script again."""
+    """A request has no result. After the cause "fatal", the joiner starts its script again.
+
+    With the cause "writes", the text is the name of a file or a tracker.
+    """
 
     cause: Literal[
         "model",
         "memory",
         "overflow",
         "effects",
+        "writes",
         "undividable",
         "inconclusive",
         "cancelled",

@@ -217,7 +217,7 @@ class RemoteSum:
             last.withdraw()
             return False
         for term in self._terms:
-            term.pending.tell_written()  # a hook may write in the backward pass
+            term.pending.tell_printed()  # a hook may print in the backward pass
             request = term.pending.request
             seconds = term.call.seconds + getattr(request.reply, "seconds", 0.0)
             elapsed = term.call.seconds + term.call.lag + request.ended - request.began
