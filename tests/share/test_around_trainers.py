@@ -196,6 +196,28 @@ def test_a_schedule_free_optimizer_keeps_its_joiner_and_batch_norm_its_statistic
 
 
 @pytest.mark.parametrize(
+    ("accumulation", "part", "says"),
+    [(3, 0.2, "micro-batches are assigned whole"), (1, 0, "trains on first alone")],
+)
+def test_a_micro_batch_with_batch_norm_is_not_split(share, accumulation, part, says):
+    script = f"""
+        train(build(Net(nn.BatchNorm1d(8)), per_device_train_batch_size=32,
+            gradient_accumulation_steps={accumulation}))
+    """
+    share(script).is_pythons(part, f"{says}: its batch norm must see each batch whole")
+
+
+def test_with_local_norm_it_is_split(lab, tmp_path):
+    script = """
+        train(build(Net(nn.BatchNorm1d(8)), per_device_train_batch_size=32,
+            gradient_accumulation_steps=1))
+    """
+    result = lab.run(tmp_path, BASE, script, local_norm=True)
+    assert "batch norm sees each machine's samples" in result.output
+    assert result.part() > 0.2
+
+
+@pytest.mark.parametrize(
     ("line", "part", "says"),
     [
         ("self.lr_scheduler.step()", 0, "its step uses trainer.lr_scheduler"),

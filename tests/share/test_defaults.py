@@ -245,6 +245,7 @@ OBSTACLES = {
     "lists of images do. The machines take alternating": "net = Net(*net, nn.BatchNorm1d(4))\n"
     "Net.forward = lambda n, x, y, boxes, plain=Net.forward: plain(n, x, y)"
     + loop(rows=12, loss='net(x, x[:, :4].argmax(1), torch.ones(5, 4))["loss"]'),
+    "must see each batch whole": "net = Net(*net, nn.BatchNorm1d(4))" + trainer(rows=24, window=1),
     "no tensor that could be split": "Net.forward = lambda n: {'loss': n[0].bias.sum()}"
     + loop(loss='net()["loss"]'),
     "steps inside backward": "net[0].bias.register_post_accumulate_grad_hook(print)" + trainer(),
@@ -264,7 +265,7 @@ OBSTACLES = {
 def test_it_names_the_obstacle_that_its_first_steps_show(alone, reason):
     [verdict] = alone(OBSTACLES[reason])
     assert ("a second PC won't help" in verdict, reason in verdict) == (True, True), verdict
-    is_of_batch = list(OBSTACLES).index(reason) < 5
+    is_of_batch = list(OBSTACLES).index(reason) < 6
     assert ("unless it is faster" in verdict) == is_of_batch
 
 

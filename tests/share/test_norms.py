@@ -171,10 +171,34 @@ LOCAL = {
 
 
 @pytest.mark.parametrize("reason", LOCAL)
-def test_the_run_says_why_batch_norm_sees_only_a_machines_rows(share, reason):
+def test_a_batch_stays_whole_where_batch_norm_could_not_see_all_of_it(share, reason):
     result = share(LOCAL[reason])
-    assert f"since {reason}. That can raise the loss" in result.output
+    assert "trains on first alone: its batch norm would see only a part" in result.output
+    assert f"since {reason}. --local-norm allows that" in result.output
+    if "choose" not in reason:  # whose layers are random, and may agree for a few steps
+        result.is_pythons(part=0)
+        assert "unlike on one PC" not in result.output
+
+
+def test_with_local_norm_a_compiled_models_batch_is_split(share):
+    result = share(LOCAL["the script compiles"], local_norm=True)
+    assert "since the run has --local-norm" in result.output
     assert result.part() > 0.2
+
+
+def test_a_layer_that_only_a_backward_function_skips_is_named_and_ends_the_split(share):
+    result = share("""
+        class Gate(torch.autograd.Function):
+            forward = staticmethod(lambda ctx, x, on: setattr(ctx, "on", bool(on)) or x.clone())
+            backward = staticmethod(lambda ctx, x: (x if ctx.on else None, None))
+        class Model(Net):
+            def forward(self, x, labelled):
+                losses = [block(x).mean((1, 2, 3)) for block in self.blocks]
+                return losses[0] + (losses[2] + Gate.apply(losses[1], labelled.any())) * labelled
+        train(Model(), lambda net, x, y: net(x, torch.arange(33) > 29).mean())
+    """)
+    assert "is inexact, since only some machines' losses reach" in result.output
+    assert "trains on first alone" in result.output
 
 
 @pytest.mark.parametrize("weights", ["*net.blocks.parameters()", "x[0].weight for x in net.blocks"])
@@ -185,7 +209,8 @@ def test_a_layer_that_one_loss_misses_is_noticed_where_the_script_names_weights(
             torch.Tensor.backward = lambda loss: backward(loss, inputs=[{weights}])
             train(net, loss_of)
     """
-    assert reason in share(script, LOCAL[reason].replace("train(", "train_named(")).output
+    result = share(script, LOCAL[reason].replace("train(", "train_named("))
+    result.is_pythons(part=0, says=reason)
 
 
 @pytest.mark.parametrize("fault", ["x * torch.nan", "1 / 0"])

@@ -41,6 +41,16 @@ class SmallBatchError(UndividableError):
     """A batch has too few rows to be cut."""
 
 
+class LocalNormError(UndividableError):
+    """In a split batch, a model's batch norm would see only each host's samples."""
+
+    def __init__(self, cause: str):
+        advice = "--local-norm allows that, but can raise the loss"
+        super().__init__(
+            f"its batch norm would see only a part of a split batch, since {cause}", advice
+        )
+
+
 class UnfitError(UndividableError):
     """A model's hooks or weights, or this release of torch, rule out every way of dividing."""
 

@@ -19,9 +19,10 @@ from torch import nn
 
 from thinwire._base.patching import Patch, patch
 from thinwire.share import _time
+from thinwire.share._by_rows.batch_norm import why_local
 from thinwire.share._dealing.precision import LEAST_BITS, Load
 from thinwire.share._dealing.turns import HORIZON, CallTimes, deal_cycle, deal_window
-from thinwire.share._errors import UndividableError, log_error
+from thinwire.share._errors import LocalNormError, UndividableError, describe_obstacle, log_error
 from thinwire.share._gaps import Gaps
 from thinwire.share._pool import delay_advice
 from thinwire.share._pool.pool import Pool
@@ -31,7 +32,7 @@ from thinwire.share._script.names import model_name
 from thinwire.share._script.obstacles import refuse_unfit, refuse_unfit_step
 from thinwire.share._script.rows import NORM_ROWS, RAGGED, cuts_of
 from thinwire.share._script.state import State
-from thinwire.share._script.trainers import ACCUMULATE, trainer_state
+from thinwire.share._script.trainers import ACCUMULATE, WHOLE_NORMS, trainer_state
 from thinwire.share._script.trees import tensors_of
 from thinwire.share._script.watcher import OnBackward, OnCall
 from thinwire.share._transport.codec import size_of
@@ -101,6 +102,7 @@ class _Model:
         count: The number of its trained values.
         obstacle: Why it can't be divided, with any advice.
         small_batch: The same for its batches, until one is large enough.
+        norm_obstacle: Why its batch norm keeps a plain loop's batch whole, with any advice.
         effect: An attribute that its call sets to a tensor.
         prospect: How whole calls would share it. A Trainer's model has none.
         seconds: The time of its calls in the timed passes.
@@ -113,6 +115,7 @@ class _Model:
     num_pieces: int = 2
     obstacle: str = ""
     small_batch: str | None = None
+    norm_obstacle: str = ""
     effect: str = ""
     prospect: Prospect = field(default_factory=Prospect)
     seconds: float = 0.0
@@ -261,8 +264,11 @@ class Outlook:
         model.num_pieces = max(2, trainer.args.gradient_accumulation_steps)
         with self._inspecting(model):
             refuse_unfit_step(trainer, inputs)
-        is_single = _rows_of(inputs) == trainer.args.gradient_accumulation_steps == 1
-        model.note_batch(f"its batch has one sample. {ACCUMULATE}" if is_single else "")
+        problem = "its batch has one sample" if _rows_of(inputs) == 1 else ""
+        if model.has_norms and not self._pool.settings.local_norm:
+            problem = problem or WHOLE_NORMS
+        is_single = problem and trainer.args.gradient_accumulation_steps == 1
+        model.note_batch(f"{problem}. {ACCUMULATE}" if is_single else "")
         with self._timing(trainer.args.device, model):
             return plain(module, inputs, *rest, **more)
 
@@ -270,7 +276,7 @@ class Outlook:
     def _calling(self, module: nn.Module, inputs: Any) -> Iterator[None]:
         model, state = self._inspect(module, lambda: State({"": module}))
         self._called[id(module)] = model
-        model.note_batch(_too_few(inputs, model.has_norms))
+        model.note_batch(_too_few(inputs, model.has_norms) or model.norm_obstacle)
         with self._timing(next(nn.Module.parameters(module)).device, model):
             yield
         model.prospect = self._prospect_of(module)
@@ -289,6 +295,8 @@ class Outlook:
             model.count = sum(param.numel() for param in state.params)
             model.has_norms = bool(state.norms)
             model.in_lockstep = model.has_norms and not self._pool.settings.local_norm
+            if model.in_lockstep and (cause := why_local(state)):
+                model.norm_obstacle = describe_obstacle(LocalNormError(cause))
             refuse_unfit(state)
             for name, part in state.modules.items():
                 if vars(part).get("sparse") is True and (name, "weight") in state.trained:

@@ -26,7 +26,14 @@ from thinwire._base.torch_internals import (
     run_last,
 )
 from thinwire.share import _time
-from thinwire.share._by_rows.batch_norm import Tape, coupling, joint_norms, taped_norms, uses_behind
+from thinwire.share._by_rows.batch_norm import (
+    Tape,
+    coupling,
+    digest_of_reach,
+    joint_norms,
+    taped_norms,
+    uses_behind,
+)
 from thinwire.share._by_rows.division import (
     CallPlan,
     Division,
@@ -35,7 +42,7 @@ from thinwire.share._by_rows.division import (
     Rows,
     relative_error,
 )
-from thinwire.share._by_rows.norm_exchange import Lockstep, Seat
+from thinwire.share._by_rows.norm_exchange import Lockstep, OutOfStepError, Seat
 from thinwire.share._by_rows.stand_in import StandIn
 from thinwire.share._by_rows.task import (
     InputGradients,
@@ -75,6 +82,8 @@ from thinwire.share._transport.stream import (
 
 _ROOM_FOR_NUMBERS = 1 << 20
 """The bytes that an output's plain numbers may add to a joiner's answer."""
+
+_UNEQUAL_REACH = "only some machines' losses reach one of its layers"
 
 
 @dataclass
@@ -180,6 +189,7 @@ class DividedCall:
         self._own_seconds = 0.0
         self._scale = 1.0
         self._plain_values = ""
+        self._reach = ""
         self._in_lockstep = self._parts[0].task.in_lockstep
         self.lockstep = Lockstep([])
         self._whole_grad_outputs: dict[int, torch.Tensor] = {}
@@ -205,6 +215,8 @@ class DividedCall:
             self._workload.note_graph(None, nodes)
             self._plain_values = plain_values(output, self._number_merges)
             own = tensors_of(output)
+            if self._in_lockstep:
+                self._reach = digest_of_reach(own, self._first_node)
             inputs = tensors_of(self.division.parts[0])
             origins = [source_of(tensor, inputs) for tensor in own]
             is_usual = all(origins[index] is None for index in self.withheld if index < len(own))
@@ -267,8 +279,14 @@ class DividedCall:
         self.lockstep = Lockstep([])
         lockstep.finish()
         if lockstep.has_joiner_skipped or self._misses_any(lockstep.skipped):
-            self._plan.why_local = "only some machines' losses reach one of its layers"
-            self._workload.announce_norms(self._plan.why_local)
+            # The graphs were alike, so a function's own `backward` has left a gradient out.
+            self._plan.why_local = _UNEQUAL_REACH
+            pool = self._workload.pool
+            pool.say_once(
+                f"unlike on one PC, the gradient of step {pool.clock.passes + 1:,} is inexact, "
+                f"since {_UNEQUAL_REACH} of batch norm",
+                _UNEQUAL_REACH,
+            )
         for part, seat in zip(self._parts, lockstep.seats, strict=False):
             if seat.pending is None:
                 part.pending = part.call = None
@@ -340,7 +358,7 @@ class DividedCall:
         if self._in_lockstep:
             here = flat_statistics(self._state)
             if not all(here.allclose(x[-1].to(here), 0.01, 1e-4, equal_nan=True) for x in answers):
-                self._workload.announce_norms("a layer computes its statistics by its own code")
+                raise OutOfStepError("a layer computes its statistics by its own code")
         shares = [len(rows) / division.total for rows in division.rows[1:]]
         merge_statistics(self._state, [(x, y[-1]) for x, y in zip(shares, answers, strict=True)])
         return values[: len(tensors)], values[len(tensors) :]
@@ -365,6 +383,8 @@ class DividedCall:
                 raise RepeatError
             return [*map(plain_data, part.outputs_here(self._refuse_effects)), statistics]
         pending, done = answer
+        if done.reach != self._reach:  # the backward passes would wait in different layers
+            raise OutOfStepError(_UNEQUAL_REACH)
         self._workload.note_graph(part.replica, done.nodes)
         if done.plain_values != self._plain_values:
             raise SurpriseError("it returns numbers that differ between the machines")

@@ -12,8 +12,9 @@ the statistics follows from the backward sums, and `_Coupled` adds it.
 from __future__ import annotations
 
 import functools
+import hashlib
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -121,6 +122,24 @@ def coupling(others: Others) -> Callable[[Moments, Operands], Any]:
 
 def uses_behind(roots: list[Any], first_node: int) -> set[NormUse]:
     """The uses that a whole backward pass from these nodes reaches, back to the call's start."""
+    return {node.norm_use for node in _nodes_behind(roots, first_node) if hasattr(node, "norm_use")}
+
+
+def digest_of_reach(outputs: Sequence[torch.Tensor], first_node: int) -> str:
+    """Equal on two hosts if each output's gradient would reach the same uses on both."""
+    nodes = _nodes_behind([output.grad_fn for output in outputs], first_node)
+    # One bit for each use. A node is newer than those that it leads to, so one walk serves all.
+    reach: dict[Any, int] = {}
+    for node in sorted(nodes, key=node_number):
+        bits = 1 << node.norm_use[0] if hasattr(node, "norm_use") else 0
+        for earlier, _ in node.next_functions:
+            bits |= reach.get(earlier, 0)
+        reach[node] = bits
+    text = " ".join(f"{reach.get(output.grad_fn, 0):x}" for output in outputs)
+    return hashlib.sha256(text.encode()).hexdigest()
+
+
+def _nodes_behind(roots: list[Any], first_node: int) -> set[Any]:
     pending = list(roots)
     seen: set[Any] = set()
     while pending:
@@ -128,7 +147,7 @@ def uses_behind(roots: list[Any], first_node: int) -> set[NormUse]:
         if node is not None and node not in seen and node_number(node) >= first_node:
             seen.add(node)
             pending += [earlier for earlier, _ in node.next_functions]
-    return {node.norm_use for node in seen if hasattr(node, "norm_use")}
+    return seen
 
 
 def _forward_sums(x: torch.Tensor) -> torch.Tensor:

@@ -25,7 +25,7 @@ class JoinerLostError(Exception):
 
 
 class OutOfStepError(Exception):
-    """The hosts have used different layers."""
+    """The hosts' batch norms don't act as one. The text says why."""
 
 
 @dataclass(eq=False)
@@ -117,7 +117,7 @@ class Lockstep:
             if theirs == use:
                 return sums
             if seat.step_in is None:
-                raise OutOfStepError
+                raise OutOfStepError("the machines choose different layers")
             if theirs > use:
                 self.skipped.add(theirs)
             else:

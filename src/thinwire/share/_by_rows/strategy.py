@@ -30,6 +30,7 @@ from thinwire.share._checking.consumption import guarding_consumables
 from thinwire.share._dealing.dealer import MIN_GAIN, Speed, deal_rows, duration, for_lockstep
 from thinwire.share._errors import (
     DoubtError,
+    LocalNormError,
     NotFiniteError,
     RepeatError,
     SmallBatchError,
@@ -74,10 +75,15 @@ class RowSplitter:
         """Whether batch norm is to see all rows. This also tells the user."""
         if not state.norms:
             return False
-        reason = "the run has --local-norm" if self.workload.pool.settings.local_norm else ""
-        reason = reason or self.plan.why_local or why_local(state)
-        self.workload.announce_norms(reason)
-        return not reason
+        self.workload.announce_norms()
+        return not self.workload.pool.settings.local_norm
+
+    def require_whole_norms(self, state: State) -> None:
+        """Raise a LocalNormError if batch norm can't see all rows, unless the user accepts that."""
+        if not state.norms or self.workload.pool.settings.local_norm:
+            return
+        if cause := self.plan.why_local or why_local(state):
+            raise LocalNormError(cause)
 
     def has_enough_rows(self, state: State, inputs: Inputs) -> bool:
         """Whether a batch is large enough to be cut. If none is, this says so."""
@@ -195,6 +201,7 @@ class CallByRows:
         outputs = splitter.outputs
         inputs = self.inputs
         plan = self.plan
+        splitter.require_whole_norms(state)  # the verdict that has just come may have a cause
         if not plan.cut or (plan.draws_by_rows and splitter.draws.wants(inputs)):
             return None
         if splitter.gpu_draws.wants(inputs):
@@ -247,8 +254,8 @@ class CallByRows:
         try:
             with skipping, stopping_writes(state), guarding_consumables(state):
                 output, joined = deal.run()
-        except OutOfStepError:
-            self.plan.why_local = "the machines choose different layers"
+        except OutOfStepError as error:
+            self.plan.why_local = str(error)
             raise RepeatError from None
         except (NotFiniteError, JoinerLostError):
             raise RepeatError from None

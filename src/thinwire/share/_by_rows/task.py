@@ -11,7 +11,7 @@ import numpy as np
 import torch
 
 from thinwire._base.torch_internals import next_node_number
-from thinwire.share._by_rows.batch_norm import coupling, joint_norms
+from thinwire.share._by_rows.batch_norm import coupling, digest_of_reach, joint_norms
 from thinwire.share._calls.numbers import numbers_of
 from thinwire.share._calls.task import CallTask, GradOutputs, Inputs, backward, forward, sources_of
 from thinwire.share._checking.signs import Pins, pinned
@@ -33,10 +33,12 @@ class RowsOutputs(Done, kw_only=True):
     Attributes:
         nodes: The size of the call's graph.
         plain_values: The output's other numbers, and its texts.
+        reach: In lockstep, the outputs' `digest_of_reach`.
     """
 
     nodes: Count
     plain_values: str
+    reach: str = ""
 
 
 class InputGradients(Done, kw_only=True):
@@ -105,6 +107,7 @@ class RowsTask(CallTask):
             seconds=worker.since(began),
             nodes=nodes,
             plain_values=plain_values(output, self.numbers),
+            reach=digest_of_reach(outputs, first_node) if self.in_lockstep else "",
         )
         try:
             worker.refuse_effects(self.effects, after)

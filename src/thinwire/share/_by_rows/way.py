@@ -217,6 +217,7 @@ class ByRows:
                 raise obstacle
             if not strategy.splitter.has_enough_rows(state, call.inputs):
                 return None
+            strategy.splitter.require_whole_norms(state)
             self._room.require(state, call.inputs)
         except Exception as error:
             log_error("preparing a split", error)

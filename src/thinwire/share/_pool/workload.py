@@ -409,12 +409,12 @@ class Workload:
             f"generator on the {'CPU' if device.type == 'cpu' else 'GPU'} may be other ones"
         )
 
-    def announce_norms(self, why_local: str) -> None:
-        """Say which rows batch norm sees. Without a reason, it sees all."""
-        if why_local:
+    def announce_norms(self) -> None:
+        """Say which rows batch norm sees in a split batch."""
+        if self.pool.settings.local_norm:
             self.pool.say_once(
                 f"unlike on one PC, batch norm sees each machine's samples, at least {NORM_ROWS} "
-                f"of a divided batch, since {why_local}. That can raise the loss"
+                "of a divided batch, since the run has --local-norm. That can raise the loss"
             )
         else:
             self.pool.say_once(

@@ -13,6 +13,8 @@ from thinwire.share._script.placeholders import original_of
 from thinwire.share._script.rows import Cut, cuts_of
 from thinwire.share._script.state import State
 
+WHOLE_NORMS = "its batch norm must see each batch whole, unless the run has --local-norm"
+
 ACCUMULATE = "With gradient_accumulation_steps of 2 or more, whole micro-batches could be shared"
 """The advice for a Trainer whose single micro-batch can't be cut."""
 

@@ -33,7 +33,7 @@ from thinwire.share._script.marks import Path, name_of
 from thinwire.share._script.random import seeded
 from thinwire.share._script.rows import common_weights, cost_of, trial_parts
 from thinwire.share._script.state import State
-from thinwire.share._script.trainers import ACCUMULATE, cuts_for
+from thinwire.share._script.trainers import ACCUMULATE, WHOLE_NORMS, cuts_for
 from thinwire.share._script.trees import outline, tensors_of
 from thinwire.share._trainer.check import CheckedBatch, run_recorded
 from thinwire.share._trainer.effects import Record, is_number_mark, merged, verify_records
@@ -179,6 +179,7 @@ class MicroBatches:
 
     def check(self, state: State, check: Check) -> None:
         """Begin a check with the smallest micro-batch that may be cut, or with a suspect one."""
+        self._keep_norms_whole(state)
         self._note_single(is_checked=False)
         batches = self.batches
         index = self._suspect
@@ -226,6 +227,7 @@ class MicroBatches:
         """Each host's pieces, or None if the micro-batches stay on the first host."""
         training = self.training
         workload = training.workload
+        self._keep_norms_whole(state)
         self._note_single(is_checked=True)
         # The script's hooks on gradients must get each micro-batch's by itself.
         is_hooked = any(map(gradient_hooks, state.params))
@@ -330,7 +332,7 @@ class MicroBatches:
         self.training.has_cut |= bool(cut)
         task = dataclasses.replace(self.task, watched=self.plan.watched, pins=self.plan.pins)
         if state.norms and cut:
-            self.training.workload.announce_norms("a Trainer's pieces are computed one by one")
+            self.training.workload.announce_norms()
         norms_at_start = read_norms(state)
         try:
             self._send(state, task, deal[1:], 2 * len(pieces) * norms_at_start.nbytes)
@@ -358,6 +360,12 @@ class MicroBatches:
         update_in_turn(state, norms_at_start, norms)
         return divided
 
+    def _keep_norms_whole(self, state: State) -> None:
+        """The hosts compute their pieces at different times, so batch norm can't see them all."""
+        if state.norms and not self.training.workload.pool.settings.local_norm:
+            self.plan.keep_whole(WHOLE_NORMS)
+            self.plan.has_tried_cuts = True
+
     def _note_single(self, is_checked: bool) -> None:
         """A step of one batch that can't be cut may still go whole to a faster joiner."""
         workload = self.training.workload
@@ -372,12 +380,15 @@ class MicroBatches:
         args = training.trainer.args
         num_chunks, _ = chunking_of(training.trainer.model_wrapped)
         why_whole = self.plan.why_whole
+        is_small = args.train_batch_size < 2 * training.workload.replicas.least_rows * num_chunks
+        if is_small and why_whole == WHOLE_NORMS:  # `--local-norm` wouldn't split it either
+            why_whole = ""
         if args.gradient_accumulation_steps > 1:
             if is_checked and why_whole:
                 training.workload.pool.say_once(f"micro-batches are assigned whole: {why_whole}")
         elif why_whole:
             return UndividableError(why_whole, ACCUMULATE)
-        elif args.train_batch_size < 2 * training.workload.replicas.least_rows * num_chunks:
+        elif is_small:
             return UndividableError("its batch is too small to divide", ACCUMULATE)
         elif is_checked and self.plan.cut is None:  # packed into one row, or an epoch's last
             if training.most_rows(self.batches[0]) > 1:
