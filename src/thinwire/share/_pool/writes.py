@@ -83,7 +83,8 @@ def _noting_open_files(state: State, note: Callable[[str], None]) -> Iterator[No
     def stand_in(name: str, writer: Any) -> Any:
         """A CSV writer holds its file's `write`, so another writer must take its place."""
         forward = functools.partial(_write_line, writer)
-        return csv.writer(types.SimpleNamespace(write=functools.partial(write, name, forward)))
+        file: Any = types.SimpleNamespace(write=functools.partial(write, name, forward))
+        return csv.writer(file)
 
     paths = [
         path
