@@ -126,10 +126,9 @@ def train_by_ddp(net):
         model.eval()
         totals = torch.zeros(2)
         with torch.no_grad():
-            for batch in DataLoader(HELD_OUT, BATCH, sampler=DistributedSampler(HELD_OUT)):
+            for batch in DataLoader(HELD_OUT, BATCH):  # a divided evaluation would end the run
                 count = len(batch["index"])
                 totals += torch.tensor([count * model(**batch)["loss"], count])
-        dist.all_reduce(totals)
         note(evaluated=totals[1].item(), loss=(totals[0] / totals[1]).item())
         reach("save")
         dist.barrier()

@@ -71,12 +71,20 @@ def settled_by_a_barrier(rank):
     return rank == 0 or x[-1].item() == 2
 
 
+class OwnRank:
+    """The survivors disagree on what the lost rank would have sent."""
+
+    is_agreed = False
+
+    def complete(self, parts, rank, op):
+        return [parts[0] * (10 + rank) if part is None else part for part in parts]
+
+
 def collectives(rank, size):
     allow_lost_hosts(Decider(lambda: True, lambda *_: None))
     dist.init_process_group("gloo")
     pair, with_lost = dist.new_group([0, 1]), dist.new_group([0, 2])
-    noted, seen = [], {}
-    estimates.on_estimate.append(lambda: noted.append(1))
+    seen = {}
     dist.barrier()
     seen["settled"] = settled_by_a_barrier(rank)
     if rank == 2:
@@ -86,19 +94,14 @@ def collectives(rank, size):
         seen["large"] = gathered(torch.full((9000,), rank))[:, 0].tolist(), repeats.ranks
     dist.barrier()
     seen["broadcasts"] = [broadcast(rank, n, root) for n in (1, 9000) for root in (0, 1)]
-    seen["pair"], seen["exact so far"] = reduced([1.0] * 99, group=pair)[0], not noted
-    seen["sums"] = reduced([1.0 + rank, 10.0]), reduced([7]), reduced([rank], dist.ReduceOp.MAX)
-    seen["gathers"] = (
-        gathered(torch.tensor(1.0 + rank)).tolist(),
-        gathered(torch.tensor(5)).tolist(),
-    )
-    seen["noted"] = bool(noted)
+    seen["pair"] = reduced([1.0] * 99, group=pair)[0]
+    with estimates.standing_in(OwnRank()):
+        seen["agreed"] = reduced([1.0]), gathered(torch.tensor(5)).tolist()
     seen["refused"] = [
-        refusal(gathered, torch.ones(2)),
+        refusal(gathered, torch.ones(1)),
         refusal(gathered, torch.ones(9000)),
-        refusal(reduced, [1.0] * 9),
+        refusal(reduced, [1.0]),
         refusal(reduced, [1.0] * 9000),
-        refusal(reduced, [float(slot // 2 == rank) for slot in range(6)]),
         refusal(broadcast, rank, 1, 2),
         refusal(broadcast, rank, 9000, 2),
         refusal(dist.all_gather_object, [None] * 3, [1, 2]),
@@ -108,7 +111,7 @@ def collectives(rank, size):
     return seen, refusal(dist.barrier, with_lost) if rank == 0 else None
 
 
-def test_survivors_get_equal_estimates_and_nothing_in_place_of_a_lost_ranks_data():
+def test_survivors_get_rank_0s_stand_in_and_none_that_nobody_has_offered():
     (seen, of_subgroup), (other, _), victim = on_hosts(collectives, "abc")
     assert victim == Ended(-signal.SIGKILL)
     assert seen == other
@@ -119,10 +122,7 @@ def test_survivors_get_equal_estimates_and_nothing_in_place_of_a_lost_ranks_data
         "large": ([0, 1, 0], {2}),
         "broadcasts": [[0], [1], [0], [1]],
         "pair": 2.0,
-        "exact so far": True,
-        "sums": ([4.5, 30.0], [21], [1]),
-        "gathers": ([1.0, 2.0, 1.5], [5, 5, 5]),
-        "noted": True,
+        "agreed": ([12.0], [5, 5, 50]),
     }
 
 

@@ -53,18 +53,14 @@ def test_auto_goes_on_without_a_joiner_that_is_killed_in_an_exchange(pc, tmp_pat
     fault = Fault(kind="kill", moment="exchange", posts=1)
     first, seen = with_fault(pc, tmp_path, "ddp", "auto", fault, "--parts", "1:1:2")
     assert "was killed by SIGKILL" in first.output
-    assert first.output.count("sums and gathers of single numbers are estimates") == 1
-    assert first.output.count("evaluations lack the lost rank's part") == 1
-    assert "later evaluations lacked the lost rank's part" in first.output
-    assert (seen["twice"], seen["evaluated"]) == (0, [252] * 3)
+    assert (seen["twice"], seen["evaluated"]) == (0, [250] * 3)
 
 
 def test_a_trainer_evaluates_all_samples_although_a_host_dies_in_the_evaluation(
     pc, tmp_path, frameworks
 ):
     fault = Fault(kind="host", moment="evaluation")
-    first, seen = with_fault(pc, tmp_path, "trainer", "continuous", fault, "--parts", "1:1:2")
-    assert "evaluations lack" not in first.output
+    _, seen = with_fault(pc, tmp_path, "trainer", "continuous", fault, "--parts", "1:1:2")
     assert (seen["twice"], seen["evaluated"]) == (0, [250] * 4)
 
 
@@ -93,7 +89,7 @@ def fail_if_due(steps=[]):
     if rank == 1 and len(steps) == 30 and habit == "sleep":
         os.kill(os.getppid(), signal.SIGSTOP)
         os.kill(os.getpid(), signal.SIGSTOP)
-    if rank == 1 and len(steps) == 12 and habit in ("exit", "gather", "statistic", "stage"):
+    if rank == 1 and len(steps) == 12 and habit in ("exit", "gather", "statistic", "stage", "part"):
         os._exit(9)
 
 samples = 0
@@ -115,11 +111,9 @@ if habit == "gather":
     dist.all_gather([torch.empty(4, 16), torch.empty(4, 16)], torch.ones(4, 16))
 if habit == "statistic":
     dist.all_reduce(data.mean(0))
-if habit == "exit":
-    losses = {f"loss {index}": output[:, index].detach().mean() for index in range(13)}
-    stack = torch.stack(list(losses.values()))
-    dist.all_reduce(stack)
-    assert torch.equal(stack, 2 * torch.stack(list(losses.values())))
+if habit == "part":
+    for x in DataLoader(data, 400, sampler=DistributedSampler(data)):
+        torch.save(model.module(x), f"{rank}.predictions")
 if habit == "stage":
     second = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(16, 16), init_sync=False)
     optimizer = torch.optim.SGD(second.parameters(), 0.5)
@@ -134,14 +128,13 @@ torch.save(model.module.state_dict(), "model.pt")
 """
 
 
-def test_ashl_trains_to_the_end_logs_a_stack_of_losses_and_saves_without_its_only_joiner(pc):
+def test_ashl_trains_to_the_end_and_saves_without_its_only_joiner(pc):
     first, _ = start(pc, TWO_HOSTS, "--method", "ashl", "train.py", "exit", hosts=2)
     first.ends_with(0, "the run goes on without pc1 (rank 1)")
     weight = torch.load(first.folder / "model.pt")["weight"]
     assert (weight - torch.eye(16).roll(1, 0)).abs().max() < 0.1
     assert int(re.search(r"samples (\d+)", first.output)[1]) > 650
     assert not list(first.folder.glob("rescued-*"))
-    assert "evaluations lack" not in first.output
 
 
 def test_a_joiners_error_after_the_training_keeps_nobody_from_saving(pc):
@@ -150,11 +143,15 @@ def test_a_joiners_error_after_the_training_keeps_nobody_from_saving(pc):
     assert (first.folder / "model.pt").exists()
 
 
-@pytest.mark.parametrize(("habit", "name"), [("gather", "all_gather"), ("statistic", "all_reduce")])
-def test_a_collective_of_the_lost_ranks_data_ends_the_run_with_the_rescue(pc, habit, name):
+@pytest.mark.parametrize(
+    ("habit", "name"),
+    [("gather", "all_gather"), ("statistic", "all_reduce"), ("part", "evaluation")],
+)
+def test_what_needs_the_lost_ranks_data_ends_the_run_with_the_rescue(pc, habit, name):
     options = "--method", "continuous:pace=equal", "--parts", "equal"
     first, _ = start(pc, TWO_HOSTS, *options, "train.py", habit, hosts=2)
-    first.ends_with(1, f"the script's {name} needs the lost rank's values")
+    first.ends_with(1, "needs the lost rank's values")
+    assert f"rank 1 is lost, and the script's {name}" in first.output
     assert "can't take over its samples, because their batches must stay equal" in first.output
     assert [file.name[:7] for file in first.folder.glob("*.pt")] == ["rescued"]
 
@@ -283,10 +280,10 @@ import os, time, torch
 from torch.utils.data import DataLoader
 data, held_out = torch.randn(240, 4), torch.arange(22)
 
-def fail_if_due(steps=[]):
+def fail_if_due(step=10, steps=[]):
     steps.append(None)
     time.sleep(0.02)
-    if os.environ["RANK"] == "1" and len(steps) == 10:
+    if os.environ["RANK"] == "1" and len(steps) == step:
         os._exit(9)
 """
 
@@ -302,26 +299,25 @@ for x in loader:
     optimizer.zero_grad()
     accelerator.backward(model(x).square().mean())
     optimizer.step()
+    rows, more = accelerator.gather_for_metrics((x, {"rank": x * 0 + accelerator.process_index}))
+    names = accelerator.gather_for_metrics([accelerator.process_index] * len(x))
+    assert names == more["rank"][:, 0].tolist() and len(rows) == len(names)
+print("last step", names)
 model.eval()
-seen, names = [], []
 for index in validation:
     with torch.no_grad():
         output = accelerator.pad_across_processes(model(data[index]), dim=1)
-    output, more = accelerator.gather_for_metrics((output, {"index": index}))
-    assert len(output) == len(more["index"])
-    seen += more["index"].tolist()
-    names += accelerator.gather_for_metrics([str(int(i)) for i in index])
-assert names == list(map(str, seen))
-print("evaluated", seen)
+    print("evaluated", accelerator.gather_for_metrics(output))
 """
 
 
-def test_accelerates_metrics_get_the_survivors_samples_and_a_line_says_so(pc, frameworks):
+def test_accelerate_gathers_a_steps_rows_from_the_survivors_but_no_evaluations(pc, frameworks):
     options = "--method", "continuous:pace=equal", "--parts", "equal"
-    first, _, survivor = start(pc, FRAMEWORK + ACCELERATE, *options, "train.py", hosts=3)
-    for machine in (first, survivor):
-        machine.ends_with(0, f"evaluated {[i for i in range(22) if i // 4 % 3 != 1]}")
-    assert first.output.count("evaluations lack the lost rank's part") == 1
+    first, *_ = start(pc, FRAMEWORK + ACCELERATE, *options, "train.py", hosts=3)
+    first.ends_with(1, "needs the lost rank's values")
+    assert f"last step {[0] * 4 + [2] * 4}" in first.output
+    assert "evaluated tensor" not in first.output
+    assert list(first.folder.glob("rescued-*.pt"))
 
 
 LIGHTNING = """
@@ -330,9 +326,9 @@ import lightning as L, torchmetrics
 class Model(L.LightningModule):
     def training_step(self, x):
         fail_if_due()
-        return self.net(x).square().mean()
+        self.log("loss", loss := self.net(x).square().mean(), sync_dist=True)
+        return loss
     def validation_step(self, index):
-        self.log("val_loss", self.net(data[index]).square().mean(), sync_dist=True)
         self.matrix.update(index % 3, index % 3)
     def on_validation_epoch_end(self):
         print("evaluated", self.matrix.compute().diagonal().tolist())
@@ -342,12 +338,59 @@ class Model(L.LightningModule):
 model = Model()
 model.net = torch.nn.Linear(4, 4)
 model.matrix = torchmetrics.ConfusionMatrix("multiclass", num_classes=3)
-trainer = L.Trainer(max_epochs=1, logger=False, num_sanity_val_steps=0, enable_progress_bar=False)
+trainer = L.Trainer(
+    max_epochs=2, check_val_every_n_epoch=2, logger=False, num_sanity_val_steps=0,
+    enable_progress_bar=False,
+    callbacks=L.pytorch.callbacks.ModelCheckpoint(save_on_train_epoch_end=True),
+)
 trainer.fit(model, DataLoader(data, 4), DataLoader(held_out, 4))
 """
 
 
-def test_lightning_validates_with_torchmetrics_and_a_line_says_what_that_lacks(pc, frameworks):
-    first, _ = start(pc, FRAMEWORK + LIGHTNING, "--method", "continuous", "train.py", hosts=2)
-    first.ends_with(0, "evaluated [4, 3, 4]")  # of the even indices
-    assert first.output.count("evaluations lack the lost rank's part") == 1
+def test_lightning_logs_and_saves_until_a_validation_would_lack_samples(pc, frameworks):
+    options = "--method", "continuous:pace=equal", "--parts", "equal"
+    first, _ = start(pc, FRAMEWORK + LIGHTNING, *options, "train.py", hosts=2)
+    first.ends_with(1, "needs the lost rank's values")
+    assert "evaluated [" not in first.output
+    assert list(first.folder.glob("checkpoints/epoch=0-*"))
+    assert list(first.folder.glob("rescued-*.pt"))
+
+
+TRL = """
+import datasets, math, statistics, tokenizers, transformers, trl
+torch.manual_seed(0)
+words = tokenizers.Tokenizer(tokenizers.models.WordLevel({str(i): i for i in range(16)}, "0"))
+tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=words, eos_token="1")
+model = transformers.LlamaForCausalLM(transformers.LlamaConfig(
+    vocab_size=16, hidden_size=8, intermediate_size=8, num_hidden_layers=1, num_attention_heads=1
+))
+tokens = []
+model.get_input_embeddings().register_forward_pre_hook(
+    lambda _, inputs: fail_if_due(32) or tokens.append(inputs[0].numel())
+)
+settings = trl.SFTConfig(
+    "out", per_device_train_batch_size=4, num_train_epochs=1, logging_steps=5, use_cpu=True,
+    bf16=False, gradient_checkpointing=False,
+    disable_tqdm=True, max_grad_norm=100,
+)
+rows = datasets.Dataset.from_dict({"input_ids": torch.randint(2, 16, (480, 8)).tolist()})
+trainer = trl.SFTTrainer(model, settings, train_dataset=rows, processing_class=tokenizer)
+trainer.train()
+logs = [log for log in trainer.state.log_history if "loss" in log]
+before, last = logs[-2:]
+assert tokens[-1] == 64, tokens
+for name in ["num_tokens"]:
+    assert last[name] - before[name] == sum(tokens[-5:]), logs
+for name in "loss", "entropy":
+    assert all(abs(log[name] / math.log(16) - 1) < 0.05 for log in logs[-5:]), logs
+print("norms", *(statistics.mean(x["grad_norm"] for x in part) for part in (logs[3:6], logs[-5:])))
+"""
+
+
+@pytest.mark.parametrize("method", ["auto", "continuous:pace=equal"])
+def test_a_language_models_trainer_logs_its_true_loss_and_tokens(pc, frameworks, method):
+    first, _ = start(pc, FRAMEWORK + TRL, "--method", method, "--parts", "3:1", "train.py", hosts=2)
+    first.ends_with(0, "The others take over its samples")
+    if method == "auto":  # whose norms are those of all ranks' gradient
+        before, after = map(float, re.search(r"norms (\S+) (\S+)", first.output).groups())
+        assert after == pytest.approx(before, rel=0.25)

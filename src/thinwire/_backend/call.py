@@ -25,7 +25,7 @@ from thinwire import errors
 from thinwire._backend import tensors
 from thinwire._backend.connections import Connections
 from thinwire._backend.errors import BackendError, DeadlineError, PeerFinishedError, for_script
-from thinwire._backend.estimates import current_repeats
+from thinwire._backend.estimates import current_stand_in
 from thinwire._backend.members import Members
 from thinwire._base.fibers import inside_backward
 from thinwire.wire.base import Comm, Posted, Task
@@ -96,7 +96,7 @@ class Call:
         self._inputs = inputs
         self._outputs = outputs
         self._readers: list[Callable[[Comm], torch.Tensor]] = []
-        self._repeats = current_repeats()
+        self._stand_in = current_stand_in()
         self._key = ""
         self._caller: threading.Thread | None = None
         self._task: Task | None = None
@@ -174,7 +174,7 @@ class Call:
         self._follow(self.after)
         if self.sources:
             self._copy(comm, self._begin_reading)
-        members = Members(comm, self._ranks, self._timeout, self._repeats)
+        members = Members(comm, self._ranks, self._timeout, self._stand_in)
         try:
             results = self._program(members, [read(comm) for read in self._readers])
         except Exception:

@@ -26,10 +26,10 @@ from thinwire._backend.arguments import Options, Tensors, dense, listed, nested,
 from thinwire._backend.call import Call, Program
 from thinwire._backend.connections import Connections
 from thinwire._backend.errors import InputError, UnsupportedError
-from thinwire._backend.estimates import gathered, summands
+from thinwire._backend.estimates import GATHER
 from thinwire._backend.members import Members
 from thinwire._backend.messages import Messages, series_of
-from thinwire._backend.operations import REDUCTIONS, collect, exchange, reduced
+from thinwire._backend.operations import REDUCTIONS, collect, completed, exchange, reduced
 from thinwire._backend.tensors import overlap, spans
 from thinwire._backend.work import Work, keep_works_of_reducers
 from thinwire.wire.backend_choice import WIRE, device_without_backend
@@ -236,7 +236,7 @@ class WireGroup(dist.ProcessGroup):
             parts = collect(comm, "reduce", {root: own}, dict.fromkeys(senders, own))
             if not parts:
                 return []
-            return [reduced(summands("reduce", parts, op.name, comm.repeats), op.name)]
+            return [reduced(completed(comm, "reduce", parts, op.name), op.name)]
 
         work = self._collective(program, op.inputs, tensors if senders else [], options)
         work.outputs = list(tensors)
@@ -373,7 +373,7 @@ class WireGroup(dist.ProcessGroup):
 
         def program(comm: Members, flats: list[torch.Tensor]) -> Tensors:
             parts = collect(comm, "gather", {root: flats[0]}, into)
-            return gathered("gather", parts, into, comm.repeats) if parts else []
+            return completed(comm, "gather", parts, GATHER, into) if parts else []
 
         return self._collective(program, [own], outputs, options)
 

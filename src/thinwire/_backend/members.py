@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import TypeVar, cast
 
 from thinwire._backend.errors import DeadlineError
-from thinwire._backend.estimates import Repeats, refuse
+from thinwire._backend.estimates import StandIn, refuse
 from thinwire.wire._survivors import among_survivors, lost_ranks, post_to_all
 from thinwire.wire._waiting import whole_package_waits
 from thinwire.wire.among import Among
@@ -27,7 +27,7 @@ class Members(Among):
         comm: the operation's endpoint in the run.
         ranks: the members' ranks in `comm`.
         timeout: seconds for which one packet is awaited.
-        repeats: the block in which the operation was called, if any.
+        stand_in: that of the block in which the operation was called, if any.
 
     Attributes:
         goes_on: whether operations may do without a lost rank. The survivors agree through rank 0
@@ -36,10 +36,10 @@ class Members(Among):
     """
 
     def __init__(
-        self, comm: Comm, ranks: Sequence[int], timeout: float, repeats: Repeats | None = None
+        self, comm: Comm, ranks: Sequence[int], timeout: float, stand_in: StandIn | None = None
     ):
         super().__init__(comm, ranks)
-        self.repeats = repeats
+        self.stand_in = stand_in
         self.goes_on = comm.may_lose and list(ranks) == list(range(comm.size))
         self.last_posts: dict[int, Posted] = {}
         self._timeout = timeout

@@ -14,7 +14,7 @@ import torch
 
 from thinwire import collectives, errors
 from thinwire._backend.errors import DeadlineError, InputError
-from thinwire._backend.estimates import gathered, refuse, summands
+from thinwire._backend.estimates import GATHER, Parts, missing, refuse
 from thinwire._backend.members import Members
 from thinwire.collectives._moves import take
 from thinwire.wire.packet import DTYPES, Packet
@@ -146,7 +146,7 @@ def broadcast(comm: Members, flat: torch.Tensor, root: int) -> torch.Tensor:
 def all_gather(comm: Members, flat: torch.Tensor, expected: Tensors) -> list[torch.Tensor]:
     """Every rank's tensor, with the size and dtype of the expected one. Blocks."""
     parts = collect_from_all(comm, "all_gather", flat, expected)
-    return gathered("all_gather", parts, expected, comm.repeats)
+    return _agreed(comm, parts, completed(comm, "all_gather", parts, GATHER, expected))
 
 
 def all_reduce(comm: Members, flat: torch.Tensor, op: str) -> torch.Tensor:
@@ -156,7 +156,34 @@ def all_reduce(comm: Members, flat: torch.Tensor, op: str) -> torch.Tensor:
     if op in ("SUM", "AVG") and flat.dtype != torch.bool and flat.nbytes > _DIRECT:
         return _divided(collectives.all_reduce(comm.all_of_them("all_reduce"), flat), op, comm.size)
     parts = collect_from_all(comm, "all_reduce", flat, dict.fromkeys(range(comm.size), flat))
-    return reduced(summands("all_reduce", parts, op, comm.repeats), op)
+    return reduced(_agreed(comm, parts, completed(comm, "all_reduce", parts, op)), op)
+
+
+def completed(
+    comm: Members, name: str, parts: Parts, op: str, expected: Tensors | None = None
+) -> list[torch.Tensor]:
+    """Every rank's part of a reduction, or of a gather into the expected tensors.
+
+    Raises:
+        PeerDiedError: a rank is lost, and the caller's block doesn't know its part.
+    """
+    lost = missing(parts)
+    are_alike = expected is None or len({like.numel() for like in expected.values()}) == 1
+    if comm.stand_in is not None and are_alike:
+        whole = comm.stand_in.complete(parts, comm.rank, op)
+        if whole is not None:
+            return whole
+    if lost:
+        refuse(name, lost[0])
+    return [part for part in parts if part is not None]
+
+
+def _agreed(comm: Members, parts: Parts, whole: list[torch.Tensor]) -> list[torch.Tensor]:
+    """With rank 0's stand-ins, since a script may branch on the result. Blocks."""
+    if comm.stand_in is not None and not comm.stand_in.is_agreed:
+        for rank in missing(parts):
+            whole[rank] = broadcast(comm, whole[rank], 0)
+    return whole
 
 
 _DIRECT = 4096

@@ -58,7 +58,7 @@ _C10D = "torch.distributed.distributed_c10d"
 _DDP = "torch.nn.parallel.DistributedDataParallel"
 _CLIP = "torch.nn.utils.clip_grad"
 _LIGHTNING = "lightning.pytorch"
-_PARTIAL = "to compute a metric without a lost rank's samples"
+_PARTIAL = "to gather a step's metrics without a lost rank"
 _NEW_FILES = "to see which files a script creates or overwrites"
 _NETWORK = "to prepare the network of a process group that spans hosts"
 _QUEUED = "to wait for the collectives of thinwire's backend too, once it stands in for NCCL"
@@ -296,7 +296,6 @@ register(
 register(
     "Under `thinwire run --hosts`, where the run may go on without a joiner",
     Row("accelerate.Accelerator", "gather_for_metrics pad_across_processes", _PARTIAL),
-    Row("torchmetrics.metric", "gather_all_tensors", _PARTIAL, "warn"),
 )
 register(
     "In the first steps under `thinwire run --hosts`, and in a simulated script",

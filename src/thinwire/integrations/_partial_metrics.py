@@ -1,10 +1,7 @@
-"""After a joiner is lost, Accelerate and torchmetrics compute their metrics without its samples.
+"""After a joiner is lost, Accelerate gathers a training step's metrics from the survivors.
 
-Both gather more than single numbers, for which the backend has no stand-in. Here it is known that
-they are only for a metric, so the lost ranks' parts are left out, and the run goes on.
-
-The loaders aren't divided anew, as the Trainer's are. A script's own loop may divide by a length
-that it has read before, or add up estimates, and either would then be wrong by a large factor.
+They hold the step's samples, so the rows that remain give its true sum and its true mean. An
+evaluation's gather would lack samples, and ends the run.
 """
 
 from __future__ import annotations
@@ -14,11 +11,11 @@ import functools
 import importlib
 from collections.abc import Callable, Collection, Iterator
 from types import ModuleType
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 
-from thinwire._backend.estimates import current_repeats, refuse, repeating_for_lost
+from thinwire._backend.estimates import current_stand_in, refuse, repeating_for_lost
 from thinwire._base.importing import when_imported
 from thinwire._base.patching import patch
 from thinwire._base.torch_internals import tree_leaves
@@ -42,45 +39,43 @@ def is_in_trainer() -> bool:
     return _num_trainers > 0
 
 
-def leave_lost_ranks_out(on_partial: Callable[[], None]) -> None:
-    """Change those libraries as soon as they are imported. All ranks call.
+class Line(Protocol):
+    """The place in the script that calls a collective."""
+
+    @property
+    def module(self) -> str:
+        """The name of its module."""
+        ...
+
+    @property
+    def is_in_every_step(self) -> bool:
+        """Whether it belongs to the training's steps."""
+        ...
+
+
+def leave_lost_ranks_out(reach_line: Callable[[], Line]) -> None:
+    """Change Accelerate as soon as it is imported. All ranks call.
 
     Args:
-        on_partial: Called whenever a gather lacks a part.
+        reach_line: Called before each gather, and returns its place.
     """
 
-    def change_accelerate(module: ModuleType) -> None:
-        gather = functools.partial(_gather_for_metrics, on_partial)
+    def change(module: ModuleType) -> None:
+        gather = functools.partial(_gather_for_metrics, reach_line)
         patch("accelerate.Accelerator.gather_for_metrics", gather, on=module.Accelerator)
         patch("accelerate.Accelerator.pad_across_processes", _pad, on=module.Accelerator)
 
-    def change_torchmetrics(module: ModuleType) -> None:
-        gather = functools.partial(_gather_state, on_partial)
-        patch("torchmetrics.metric.gather_all_tensors", gather, on=module)
-
-    when_imported("accelerate.accelerator", change_accelerate)
-    when_imported("torchmetrics.metric", change_torchmetrics)
-
-
-def _gather_state(
-    on_partial: Callable[[], None], plain: Any, /, *args: Any, **kwargs: Any
-) -> list[torch.Tensor]:
-    """Single numbers are left out too, since a metric's states must count the same samples."""
-    with repeating_for_lost() as repeats:
-        parts = plain(*args, **kwargs)
-    if repeats.ranks:
-        on_partial()
-    return [part for rank, part in enumerate(parts) if rank not in repeats.ranks]
+    when_imported("accelerate.accelerator", change)
 
 
 def _pad(plain: Any, /, *args: Any, **kwargs: Any) -> Any:
     """It gathers shapes, of which only the largest counts."""
-    with contextlib.nullcontext() if current_repeats() else repeating_for_lost():
+    with contextlib.nullcontext() if current_stand_in() else repeating_for_lost():
         return plain(*args, **kwargs)
 
 
 def _gather_for_metrics(
-    on_partial: Callable[[], None],
+    reach_line: Callable[[], Line],
     plain: Any,
     accelerator: Any,
     /,
@@ -88,14 +83,20 @@ def _gather_for_metrics(
     *args: Any,
     **kwargs: Any,
 ) -> Any:
-    is_single = (torch.is_tensor(x) and x.numel() == 1 for x in tree_leaves(input_data))
-    if is_in_trainer() or all(is_single):  # those are estimates, as in any other gather
+    if is_in_trainer():
+        return plain(accelerator, input_data, *args, **kwargs)
+    line = reach_line()
+    is_single = all(torch.is_tensor(x) and x.numel() == 1 for x in tree_leaves(input_data))
+    # TRL's trainers gather only for their logs, but a script may divide its loss by a number.
+    is_trls = line.module.startswith("trl.")
+    if not is_trls and (is_single or not line.is_in_every_step):
         return plain(accelerator, input_data, *args, **kwargs)
     with repeating_for_lost() as repeats:
         gathered = plain(accelerator, input_data, *args, **kwargs)
     if not repeats.ranks:
         return gathered
-    on_partial()
+    if not line.is_in_every_step:
+        refuse("gather_for_metrics", min(repeats.ranks))
     apply = importlib.import_module("accelerate.utils").recursively_apply
     own: list[torch.Tensor] = []
     as_objects = any(args) or kwargs.get("use_gather_object")

@@ -16,8 +16,9 @@ from thinwire.loop.base._wrappers import (
     release_frozen,
     unwrapped,
 )
-from thinwire.loop.batches._guards import StackedNumbers, single_numbers
+from thinwire.loop.batches._guards import single_numbers
 from thinwire.loop.batches._orders import holds_rank
+from thinwire.loop.batches._takeover import grown_losses
 from thinwire.loop.batches._unequal import UnequalBatches
 from thinwire.loop.core._division import Obstacle
 from thinwire.loop.core._loop import Loop
@@ -109,7 +110,6 @@ __all__ = [
     "Reader",
     "Schedule",
     "ShardedLoader",
-    "StackedNumbers",
     "Training",
     "UnequalBatches",
     "UnequalDataWarning",
@@ -134,6 +134,7 @@ __all__ = [
     "equalize_by_group",
     "gather_parts",
     "group_rank",
+    "grown_losses",
     "holds_rank",
     "hook_of",
     "is_complete",

@@ -24,12 +24,8 @@ def predict(trainer: Any, step: Callable[..., Any], *args: Any, **kwargs: Any) -
 def evaluate(trainer: Any, loop: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Run `evaluation_loop`, also if a rank is lost."""
     loader: Any = args[0] if args else kwargs.get("dataloader")
-    is_prediction = "Prediction" in (*args[1:2], kwargs.get("description"))
     return evaluate_among_survivors(
-        trainer,
-        loader,
-        is_prediction,
-        lambda: _evaluate(trainer, loader, lambda: loop(*args, **kwargs)),
+        trainer, loader, lambda: _evaluate(trainer, loader, lambda: loop(*args, **kwargs))
     )
 
 

@@ -13,11 +13,19 @@ from typing import Any
 
 import torch
 
+from thinwire._backend.estimates import Repeats, current_stand_in, repeating_for_lost
 from thinwire._base.patching import patch
 from thinwire._base.torch_internals import may_be_compiled, tree_leaves, tree_map_only
 from thinwire.integrations.transformers._internals import wrap, wrap_step
-from thinwire.loop.interface import AbstractHook, LoopHook, between_rounds, single_numbers
+from thinwire.loop.interface import (
+    AbstractHook,
+    LoopHook,
+    between_rounds,
+    grown_losses,
+    single_numbers,
+)
 from thinwire.methods import Continuous, StreamingDiLoCo
+from thinwire.wire._survivors import lost_ranks
 
 _ONLY_LOGGING = ("transformers.", "trl.", "thinwire.")
 """Packages whose callbacks decide nothing by the training loss."""
@@ -69,6 +77,8 @@ class TrainerSteps:
                 1 if _TokenCount.used else self._hook.comm.size
             )
             loss = loss / self._loss_factor
+            if grown_loss := grown_losses.get(self._hook.model):
+                grown_loss.has_trainers_divisor = self._loss_factor == 1
         return loss
 
     @contextlib.contextmanager
@@ -100,6 +110,8 @@ class TrainerSteps:
 
         # As if every rank had this rank's batch: shapes, means and sums keep their meaning.
         def gathered(x: torch.Tensor, *_: Any, **__: Any) -> torch.Tensor:
+            if isinstance(repeats := current_stand_in(), Repeats):  # whose owner drops these rows
+                repeats.ranks.update(lost_ranks(hook.comm))
             return torch.cat([torch.atleast_1d(x.detach())] * size)
 
         def reduced(x: torch.Tensor, reduction: str = "sum", scale: float = 1.0) -> torch.Tensor:
@@ -156,11 +168,12 @@ class TrainerSteps:
         if not (torch.is_tensor(loss) and loss.dim() == 0 and loss.dtype == torch.float32):
             return plain(loss, *args, **kwargs)
         own = torch.stack([loss, loss.new_tensor(float(trainer.current_flos))])
-        with single_numbers():
+        with single_numbers(), repeating_for_lost() as repeats:
             losses, operations = plain(own, *args, **kwargs).view(-1, 2).unbind(1)
-        trainer.state.total_flos += operations.sum().item()
+        living = [rank for rank in range(len(losses)) if rank not in repeats.ranks]
+        trainer.state.total_flos += operations[living].sum().item()
         trainer.current_flos, self._counted_at = 0, trainer.state.global_step
-        return losses
+        return losses[living]
 
     def _store_flos(self, plain: Any) -> None:
         if self._counted_at != self._trainer.state.global_step:

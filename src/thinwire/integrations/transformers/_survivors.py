@@ -10,7 +10,6 @@ from typing import Any
 import torch
 
 from thinwire._backend.estimates import refuse, repeating_for_lost
-from thinwire._base.observing import tell
 from thinwire._base.patching import patch, substitute
 from thinwire._base.torch_internals import tree_map_only
 from thinwire.integrations._partial_metrics import in_trainer
@@ -26,9 +25,7 @@ class _NewlyLostError(Exception):
     """A gather lacks a rank that has a part of the samples."""
 
 
-def evaluate_among_survivors(
-    trainer: Any, loader: Any, is_prediction: bool, evaluate: Callable[[], Any]
-) -> Any:
+def evaluate_among_survivors(trainer: Any, loader: Any, evaluate: Callable[[], Any]) -> Any:
     """Run an evaluation loop, and again from its start if a rank is lost meanwhile. Blocks."""
     if not lost_hosts_are_allowed():
         return evaluate()
@@ -36,23 +33,18 @@ def evaluate_among_survivors(
     can_divide = type(shard).__name__ == "BatchSamplerShard" and not getattr(
         shard, "split_batches", 0
     )
-    if is_prediction and not can_divide:  # its rows must be those of the data set
-        return evaluate()
     absent = _absent.setdefault(trainer, set())
     while True:
+        if absent and not can_divide:
+            refuse("evaluation, whose loader can't be divided anew,", min(absent))
         size, rank = trainer.args.world_size, trainer.args.process_index
         living = [other for other in range(size) if other not in absent]
         with contextlib.ExitStack() as undo:
             undo.enter_context(in_trainer())
             undo.callback(_leave_out(trainer, absent))
-            if absent and can_divide:
+            if absent:
                 undo.callback(substitute(f"{_SHARD}.num_processes", len(living), on=shard))
                 undo.callback(substitute(f"{_SHARD}.process_index", living.index(rank), on=shard))
-            elif absent and not rank:
-                tell(
-                    f"warning: this evaluation lacks {len(absent)} of {size} ranks' samples, since "
-                    "its loader can't be divided anew among the survivors"
-                )
             with contextlib.suppress(_NewlyLostError):
                 return evaluate()
         if hasattr(loader, "end"):  # Accelerate would still take it for the active loader

@@ -10,7 +10,7 @@ import torch
 from thinwire.loop.base._optimizer import optimized
 from thinwire.loop.batches._loss_kind import LossKind
 from thinwire.loop.batches._passes import GlobalBatch
-from thinwire.loop.batches._takeover import GrownLoss
+from thinwire.loop.batches._takeover import GrownLoss, grown_losses
 from thinwire.loop.core._losses import nodes_behind
 from thinwire.loop.core._steps import takes_local_steps
 from thinwire.loop.hooks._base import AbstractHook
@@ -37,7 +37,7 @@ class TrainedModel:
         self.stage: object = None
         self.loss = LossKind()
         self.has_losses = False
-        self.grown_loss = GrownLoss()
+        self.grown_loss = grown_losses[hook.model] = GrownLoss(self.loss)
 
     def mark(self, outputs: Iterable[torch.Tensor], number: int) -> None:
         """These come from the script's forward pass of this number."""
@@ -59,9 +59,11 @@ class TrainedModel:
 
     def _survivors_weight(self, global_batch: GlobalBatch) -> float:
         """The methods take the survivors' mean, although their batches hold all ranks' samples."""
+        if self.grown_loss.has_trainers_divisor:
+            return 1.0
         survivors = sum(size > 0 for size in global_batch.sizes) / len(global_batch.sizes)
-        if self.loss.kind == "sum" or (self.loss.kind is None and self.grown_loss.is_sum):
-            return survivors * self.grown_loss.divided_by
+        if self.grown_loss.is_sum:
+            return survivors
         if self.hook.closed or takes_local_steps(self.hook.method):
             return 1.0
         return survivors * global_batch.factor(self.hook.comm.rank)

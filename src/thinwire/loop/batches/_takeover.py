@@ -7,6 +7,7 @@ draws, and no sample comes twice.
 
 from __future__ import annotations
 
+import weakref
 from collections import deque
 from collections.abc import Sequence
 from typing import Any
@@ -19,9 +20,6 @@ from thinwire.loop.batches._passes import GlobalBatch
 
 _COMPARED = 32
 """Batches before and after a takeover whose losses are compared. The loss falls meanwhile."""
-
-_KEPT_TOTALS = 16
-"""The script's last estimated sums, among which its loss's divisor is looked for."""
 
 
 def taken_over(batches: Sequence[Sequence[Any]], lost: Sequence[int]) -> list[list[Any]]:
@@ -49,69 +47,72 @@ def taken_over(batches: Sequence[Sequence[Any]], lost: Sequence[int]) -> list[li
 
 
 class GrownLoss:
-    """How this rank's loss has changed at a takeover. A last survivor has no rank to compare with.
+    """Whether this rank's loss has grown at a takeover, as a sum does. With equal batches that
+    hasn't shown before, and a last survivor has no rank to compare with.
 
-    A sum grows with the batch, which unequal batches may not have shown before. But a sum that the
-    script divides by all ranks' tokens shrinks again, since that count now has the lost rank's
-    tokens twice: in the survivors' batches, and in the estimate that stands in for the lost rank.
+    A sum that the script divides by all ranks' tokens grows too, since that count stays the same.
+
+    Args:
+        known: what unequal batches have shown.
+
+    Attributes:
+        has_trainers_divisor: whether Transformers' Trainer divides the loss by all ranks' labels.
+            In that count the survivors' mean stands for a lost rank, so the loss needs no weight.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, known: LossKind):
+        self.has_trainers_divisor = False
+        self._known = known
         self._by_size = LossKind()
-        self._by_divisor = LossKind()
         self._before: deque[tuple[int, torch.Tensor]] = deque(maxlen=_COMPARED)
         self._last: GlobalBatch | None = None
-        self._totals: deque[tuple[int, Total]] = deque(maxlen=_KEPT_TOTALS)
-        self._divisor: Total | None = None
+        self._counted_at: int | None = None
+        self._has_divisor = False
+        self._largest_before = 0.0
+        # The losses since the takeover: as they are, and as a mean and a sum would have them.
+        self._losses: list[float] = []
+        self._if_mean = 0.0
+        self._if_sum = 0.0
 
     @property
     def is_sum(self) -> bool:
-        """False while that is unclear, since most losses are means."""
-        return self._by_size.kind == "sum"
+        """The verdict needs five or more batches, whose steps must have the right size too."""
+        if kind := self._known.kind or self._by_size.kind:
+            return kind == "sum"
+        if not self._losses:
+            return self._has_divisor
+        is_nearer = sum(self._losses) ** 2 > self._if_mean * self._if_sum
+        # Most losses are means, and one batch's may be twice as large by chance.
+        return is_nearer and (self._has_divisor or min(self._losses) > self._largest_before)
 
-    @property
-    def divided_by(self) -> float:
-        """The factor by which an estimate has made a summed loss too small; 1 if none has.
-
-        The losses show whether the script divides by the estimate. Until they do, a count is taken
-        for a divisor, and any other total for a logged one.
-        """
-        if self._divisor is None:
-            return 1.0
-        kind = self._by_divisor.kind
-        divides = self._divisor.is_count if kind is None else kind == "sum"
-        return self._divisor.excess if divides else 1.0
-
-    def on_total(self, total: Total, num_requests: int) -> None:
-        """The script has got an estimate, after so many requests for a batch. Any thread calls."""
-        self._totals.append((num_requests, total))
+    def on_total(self, _: Total, num_requests: int) -> None:
+        """The script has summed a count, after so many requests for a batch. Any thread calls."""
+        self._counted_at = num_requests
 
     def before_backward(self, num_requests: int) -> None:
-        """Only a total from after the last request for a batch can be that of the batch."""
-        totals = [total for number, total in self._totals.copy() if number == num_requests]
-        if totals:
-            self._divisor = max(totals, key=lambda total: total.is_count)
+        """Only a count from after the last request for a batch can divide that batch's loss."""
+        self._has_divisor |= self._counted_at == num_requests
 
     def add(self, global_batch: GlobalBatch, rank: int, loss: torch.Tensor) -> None:
         """A backward pass on this batch has had this loss. After a takeover it waits for a GPU."""
         if global_batch is self._last or not global_batch.is_full:
             return
         self._last = global_batch
-        if global_batch.is_taken_over:
-            self._compare(global_batch.sizes[rank], loss)
-        elif self._divisor is None:  # or else an estimate may have changed this loss already
+        if not global_batch.is_taken_over:
             self._before.append((global_batch.sizes[rank], loss))
+        elif self._before and self._by_size.kind is None:
+            self._compare(global_batch.sizes[rank], abs(float(loss)))
 
-    def _compare(self, size: int, loss: torch.Tensor) -> None:
-        asks_size = self._by_size.kind is None
-        divisor = self._divisor if self._by_divisor.kind is None else None
-        if not self._before or not (asks_size or divisor):
-            return
+    def _compare(self, size: int, loss: float) -> None:
+        if not self._losses:
+            self._largest_before = max(abs(float(earlier)) for _, earlier in self._before)
         earlier_size, earlier_loss = self._before.pop()  # the nearest in time first
         earlier = abs(float(earlier_loss))
-        now = abs(float(loss))
-        if asks_size:
-            self._by_size.add([earlier_size, size], [earlier, now])
-        if divisor is not None:
-            # A sample's loss has stayed as a mean's would, or has shrunk with the given "sizes".
-            self._by_divisor.add([divisor.excess, 1.0], [earlier / earlier_size, now / size])
+        self._by_size.add([earlier_size, size], [earlier, loss])
+        self._losses.append(loss)
+        self._if_mean += earlier
+        self._if_sum += earlier * size / earlier_size
+
+
+grown_losses: weakref.WeakKeyDictionary[torch.nn.Module, GrownLoss] = weakref.WeakKeyDictionary()
+"""By the model inside DDP's wrapper, if its batches could be taken over."""

@@ -81,7 +81,14 @@ AFTER_WRAPPER = (Listener.HOOKING, Listener.UNEQUAL, Listener.ON_DEMAND)
 
 SCALING = (Listener.GRADIENTS, Listener.BUCKETS)
 BACKWARD = (Listener.UNEQUAL, Listener.LAUNCHER)  # the former weights the gradient
-LOSS = (Listener.UNEQUAL, Listener.START, Listener.METHOD, Listener.RESCUE, Listener.HOOKING)
+LOSS = (
+    Listener.UNEQUAL,
+    Listener.START,
+    Listener.METHOD,
+    Listener.RESCUE,
+    Listener.HOOKING,
+    Listener.GOING_ON,
+)
 GRADIENTS = (Listener.GRADIENTS,)  # clipping, unscaling, and a GradScaler's step
 # `optimizer.step()` of a model that a method trains goes to `Loop.on_step`, which has the order of
 # what follows. These two come from torch's own step, of any optimizer.
@@ -102,7 +109,7 @@ COLLECTIVE = (
     Listener.RECORD,  # all that follows counts as waiting
     Listener.CATCHING_UP,
     Listener.UNEQUAL,  # compares shapes by a collective, so the ranks must have caught up
-    Listener.GOING_ON,  # has the backend estimate the script's own gather, and not that one
+    Listener.GOING_ON,  # stands in for a lost rank in the script's own gather, and not that one
 )
 # ONE_DISK may change the path. For STOPPING, a file counts as saved when it has been written.
 WRITE = (Listener.ONE_DISK, Listener.STOPPING, Listener.UNEQUAL, Listener.FILES)

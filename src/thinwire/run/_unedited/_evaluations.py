@@ -1,7 +1,8 @@
-"""Notices an evaluation that lacks a lost rank's samples, since its loader gives each rank a part.
+"""Notices a script's evaluations, and ends the run at one that lacks a lost rank's samples.
 
-The survivors take over only the samples of the training. A script may choose its best checkpoint by
-such an evaluation, so the user must know.
+The survivors can't read those samples instead, since a script's own loop may divide by a length
+that it has read before. `_sums.py` refuses the sums of such an evaluation. This file also stops one
+that has no sums, as where each rank writes its predictions to a file.
 """
 
 from __future__ import annotations
@@ -12,28 +13,32 @@ from typing import Any
 
 from torch import nn
 
+from thinwire._backend.estimates import refuse
 from thinwire._base.torch_internals import loader_parts
 from thinwire.integrations._partial_metrics import is_in_trainer
+from thinwire.loop import rank
 from thinwire.loop.interface import Forward, Listener, holds_rank, may_train, observer
 
 
 class Evaluations:
-    """Follows the evaluations of rank 0.
+    """Follows the evaluations of one rank.
+
+    Args:
+        lost_rank: returns a rank that the run has gone on without, or None.
 
     Attributes:
-        are_partial: Whether one has lacked samples. Any thread may read it.
+        is_latest: whether an evaluation has come since the last training pass.
     """
 
-    def __init__(self, has_lost: Callable[[], bool]):
-        self.are_partial = False
-        self._has_lost = has_lost
+    def __init__(self, lost_rank: Callable[[], int | None]):
+        self.is_latest = False
+        self._lost_rank = lost_rank
         self._models: weakref.WeakSet[nn.Module] = weakref.WeakSet()
-        # By a loader's iterator: whether it reads a rank's part, and no step has trained on it.
-        self._is_part: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()
-        self._latest: Callable[[], Any] = lambda: None
-        self._reads_part = False
-        self._evaluates = False
+        self._num_trained = 0
+        # By a loader's iterator: the training passes before its first batch.
+        self._began_after: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
         observer.batch.listen(Listener.GOING_ON, self._on_batch)
+        observer.loss.listen(Listener.GOING_ON, lambda _: self._on_training())
 
     def follow(self, model: nn.Module) -> None:
         """A method trains this model, which a script may evaluate without its wrapper."""
@@ -41,35 +46,29 @@ class Evaluations:
             self._models.add(model)
             observer.before_forward(model, Listener.GOING_ON, self._before_forward)
 
-    def on_partial_gather(self) -> None:
-        """A metric's gather has lacked a lost rank's part, however the data were divided."""
-        self.are_partial |= self._evaluates
-
-    def check(self) -> None:
-        """The script goes on with an evaluation, or sums its results."""
-        self.are_partial |= self._evaluates and self._reads_part and self._has_lost()
-
     def _on_batch(self, plain: Callable[[Any], Any], iterator: Any) -> Any:
-        batch = plain(iterator)
-        if iterator not in self._is_part:
-            _, batches, dataset, _ = loader_parts(iterator)
-            self._is_part[iterator] = holds_rank(batches, dataset, 0)
-        self._latest = weakref.ref(iterator)
-        self._reads_part = self._is_part[iterator]
-        self._evaluates = False
+        began_after = self._began_after.setdefault(iterator, self._num_trained)
         if not may_train():  # as for a copy of the model, whose passes aren't seen
-            self._on_evaluation()
-        return batch
+            self.is_latest = True
+        try:
+            return plain(iterator)
+        except StopIteration:
+            # Only the end tells an evaluation from a prefetch, or from a teacher's pass.
+            has_evaluated = self.is_latest and began_after == self._num_trained
+            lost = self._lost_rank()
+            if has_evaluated and lost is not None and not is_in_trainer():
+                _, batches, dataset, _ = loader_parts(iterator)
+                if holds_rank(batches, dataset, rank()):
+                    refuse("evaluation, which gives each rank a part of the samples,", lost)
+            del self._began_after[iterator]  # persistent workers keep it for the next pass
+            raise
 
     def _before_forward(self, forward: Forward) -> None:
-        if forward.trains:
-            if (iterator := self._latest()) is not None:
-                self._is_part[iterator] = False
-            self._reads_part = False
-            self._evaluates = False
-        elif not (forward.has_gradients or forward.module.training):
-            self._on_evaluation()
+        if not forward.module.training:  # a backward pass shows if the script trains in that mode
+            self.is_latest = True
+        elif forward.trains:
+            self._on_training()
 
-    def _on_evaluation(self) -> None:
-        self._evaluates = not is_in_trainer()
-        self.check()
+    def _on_training(self) -> None:
+        self._num_trained += 1
+        self.is_latest = False

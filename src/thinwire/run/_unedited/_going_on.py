@@ -7,30 +7,21 @@ silence and knows the reason. `wire/_lost.py` then makes all survivors agree.
 from __future__ import annotations
 
 import contextlib
-import functools
-import numbers
 import os
 import threading
 import time
-from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any
 
-import torch
-
-from thinwire._backend import estimates
 from thinwire._backend.group import WireGroup
 from thinwire._base.observing import tell
 from thinwire.integrations._partial_metrics import leave_lost_ranks_out
 from thinwire.loop import rank, size
 from thinwire.loop.interface import (
-    Collective,
     Forward,
     Journal,
     LeftOut,
     Listener,
     Loop,
-    StackedNumbers,
     UnequalBatches,
     hook_of,
     num_samples,
@@ -44,22 +35,12 @@ from thinwire.report.words import join_words
 from thinwire.run._unedited._evaluations import Evaluations
 from thinwire.run._unedited._mailbox import File, Job, Mailbox
 from thinwire.run._unedited._rescue import Rescue
+from thinwire.run._unedited._sums import Sums
 from thinwire.wire._lost import Decider, allow_lost_hosts
 
 _REASON_WAIT = 3.0
 """Seconds for which the line waits for the launcher's reason, which says more than a closed
 connection does."""
-
-_ESTIMATES = (
-    "from now on, the script's sums and gathers of single numbers are estimates, in which the "
-    "survivors' values stand in for a lost rank's"
-)
-
-_PARTIAL = (
-    "warning: from now on, the script's evaluations lack the lost rank's part of the samples. "
-    "Their metrics can't be compared with earlier ones, as for choosing the best checkpoint, so "
-    "evaluate the saved models again after the run"
-)
 
 
 @dataclass
@@ -104,41 +85,36 @@ class GoingOn:
         self._last_batch: object = None
         self._steps = 0
         self._is_suited = self._is_watching = False
-        self._has_estimated = self._has_told_of_estimates = False
         self._evaluations: Evaluations | None = None
-        self._has_told_of_partial = False
         self._telling = threading.Lock()
         self._pid = os.getpid()
         if not mailbox.may_go_on or not goes_on(load_method(method)):
             return
         allow_lost_hosts(self._decider)
-        on_collective = functools.partial(_on_collective, StackedNumbers())
-        observer.collective.listen(Listener.GOING_ON, on_collective)
-        if rank() != 0:
-            leave_lost_ranks_out(lambda: None)
-            return
-        self._file = mailbox.go_on
-        self._evaluations = Evaluations(lambda: bool(self._lost_hosts))
-        leave_lost_ranks_out(self._evaluations.on_partial_gather)
+        evaluations = self._evaluations = Evaluations(self._first_lost_rank)
+        sums = Sums(lambda: self.unequal, lambda: evaluations.is_latest)
+        leave_lost_ranks_out(sums.reach_line)
         observer.before_wrapper.listen(Listener.GOING_ON, self._before_forward)
-        estimates.on_estimate.append(lambda: setattr(self, "_has_estimated", True))
-        estimates.on_estimate.append(self._evaluations.check)
+        if rank() == 0:
+            self._file = mailbox.go_on
 
-    @property
-    def _lacks_samples(self) -> bool:
-        return self._evaluations is not None and self._evaluations.are_partial
+    def _first_lost_rank(self) -> int | None:
+        """Only rank 0 knows."""
+        return self._lost_hosts[0].ranks[0] if self._lost_hosts else None
 
     def _before_forward(self, forward: Forward) -> None:
-        if self._file is None or not forward.trains:
+        if not forward.trains:
             return
         ddp, args, kwargs = forward[:3]
+        if self._evaluations is not None:
+            self._evaluations.follow(ddp.module)
+        if self._file is None:
+            return
         hook = hook_of(ddp.module)
         loop = hook.loops[0] if hook is not None and hook.loops else None
         self._is_suited = loop is not None and isinstance(ddp.process_group, WireGroup)
         if loop is None:
             return
-        if self._evaluations is not None:
-            self._evaluations.follow(ddp.module)
         self._journal = self._journal if loop.journal is None else loop.journal
         self._steps = loop.steps
         global_batch = None if self.unequal is None else self.unequal.global_batch
@@ -169,10 +145,6 @@ class GoingOn:
             return ""
         hosts = "; and without ".join(map(str, self._lost_hosts))
         text = f"Warning: the run went on without {hosts}. {_left_out_words(self._left_out.total)}."
-        if self._has_estimated:
-            text += " The script's later sums and gathers of single numbers were estimates."
-        if self._lacks_samples:
-            text += " The script's later evaluations lacked the lost rank's part of the samples."
         if self._journal is not None:
             self._journal.note(text)
         return text
@@ -217,9 +189,7 @@ class GoingOn:
             return None
         has_news = self._may_go_on() != file.exists() or self._mailbox.all_lost()
         are_told = all(host.is_told for host in self._lost_hosts)
-        has_lines = self._has_estimated != self._has_told_of_estimates or not are_told
-        has_lines = has_lines or self._lacks_samples != self._has_told_of_partial
-        return self._update if has_news or has_lines else None
+        return self._update if has_news or not are_told else None
 
     def _update(self) -> None:
         with self._telling:
@@ -255,13 +225,6 @@ class GoingOn:
                 if self._journal is not None:
                     who = host.name or f"rank {host.ranks[0]}"
                     self._journal.mark(f"{who} lost", time.monotonic() - host.time)
-        are_told = all(host.is_told for host in self._lost_hosts)
-        if self._has_estimated and are_told and not self._has_told_of_estimates:
-            self._has_told_of_estimates = True
-            tell(_ESTIMATES)
-        if self._lacks_samples and are_told and not self._has_told_of_partial:
-            self._has_told_of_partial = True
-            tell(_PARTIAL)
 
 
 def _goes_on(loop: Loop) -> bool:
@@ -273,43 +236,3 @@ def _goes_on(loop: Loop) -> bool:
 
 def _left_out_words(count: int) -> str:
     return f"About {count:,} samples were left out" if count else "No samples were left out"
-
-
-def _on_collective(
-    stacks: StackedNumbers, make_call: Callable[[Collective], Any], call: Collective
-) -> Any:
-    """The backend sees only a vector or an object's bytes, so it is told here if those are single
-    numbers. A survivor that judges otherwise than the rest ends the run, so no sums differ."""
-    # The backend admits a few numbers anyway, and a look at them would wait for the GPU.
-    tensors = filter(torch.is_tensor, (*call.args, *call.kwargs.values()))
-    if any(x.numel() > estimates.FEW for x in tensors) and stacks.are_summed(*call):
-        with estimates.repeating_for_lost():
-            return make_call(call)
-    if call.name not in ("all_gather_object", "gather_object"):
-        return make_call(call)
-    is_for_all = call.name == "all_gather_object"
-    if not _is_metric(call.kwargs["obj"] if "obj" in call.kwargs else call.args[is_for_all]):
-        return make_call(call)
-    if is_for_all:
-        has_repeated = estimates.gather_objects(lambda: make_call(call))
-    else:
-        with estimates.repeating_for_lost() as repeats:
-            make_call(call)
-        has_repeated = bool(repeats.ranks)
-    if has_repeated:
-        estimates.note_estimate()
-
-
-def _is_metric(value: Any) -> bool:
-    """A number, or a few in a tuple or by their names. A list is more likely of predictions.
-
-    >>> _is_metric({"loss": 0.5, "count": 8}), _is_metric({17: 0.5}), _is_metric([0.5])
-    (True, False, False)
-    """
-    if isinstance(value, Mapping) and all(isinstance(key, str) for key in value):
-        value = tuple(value.values())
-    values = value if isinstance(value, tuple) else (value,)
-    return len(values) <= estimates.FEW and all(
-        x is None or isinstance(x, numbers.Number) or (torch.is_tensor(x) and x.numel() == 1)
-        for x in values
-    )
