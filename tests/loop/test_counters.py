@@ -8,7 +8,7 @@ import textwrap
 
 import pytest
 
-from thinwire.loop.dealing._code import Names
+from thinwire.loop.base._code import Names
 from thinwire.loop.dealing._source import counters_in, why_line_stops
 
 NAMES = Names(

@@ -1,10 +1,14 @@
-"""Reads the variables of a script's running functions."""
+"""Reads the variables of a script's running functions, and finds the files of their code."""
 
 from __future__ import annotations
 
+import functools
 import inspect
 import sys
-from types import FrameType
+import sysconfig
+from collections.abc import Iterator
+from pathlib import PurePath
+from types import FrameType, FunctionType, ModuleType
 from typing import Any
 
 
@@ -18,3 +22,24 @@ def variables_of(frame: FrameType) -> list[tuple[str, Any]]:
     if is_copy and sys.getrefcount(names) <= 3:
         names.clear()
     return found
+
+
+@functools.cache
+def is_installed(file: str) -> bool:
+    """Whether a file belongs to a library or to Python itself."""
+    path = PurePath(file)
+    is_in_site = not {"site-packages", "dist-packages"}.isdisjoint(path.parts)
+    return is_in_site or path.is_relative_to(sysconfig.get_path("stdlib"))
+
+
+def homes_of(value: Any) -> Iterator[dict[str, Any]]:
+    """The names of the modules that define something. No lazy module or proxy is woken."""
+    kind = type(value)
+    if issubclass(kind, ModuleType):
+        yield ModuleType.__getattribute__(value, "__dict__")
+    elif kind is FunctionType:
+        yield value.__globals__
+    else:
+        for base in (value if issubclass(kind, type) else kind).__mro__:
+            if (module := sys.modules.get(base.__module__)) is not None:
+                yield from homes_of(module)

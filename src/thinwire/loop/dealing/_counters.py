@@ -20,7 +20,8 @@ from collections.abc import Iterable, Sequence
 from enum import Flag, auto
 from typing import Any, NamedTuple
 
-from thinwire.loop.dealing._code import (
+from thinwire.loop.base._code import (
+    APPENDING,
     CALLED_BY_OBJECT,
     Code,
     Function,
@@ -31,7 +32,7 @@ from thinwire.loop.dealing._code import (
     variables_in,
     walk,
 )
-from thinwire.loop.dealing._harmless import APPENDING, KEEPING_LISTS, harmless
+from thinwire.loop.dealing._harmless import KEEPING_LISTS, harmless
 
 _USES = "depends on a count or a sum over the rank's own steps"
 _DIVIDES = "divides by a length that holds only for equal steps"

@@ -7,6 +7,8 @@ import math
 
 import torch
 
+from thinwire.loop.base._code import APPENDING
+
 _REPORTING = """
     print pprint debug info warning warn error log write writerow flush open dumps sleep plot
     add_scalar add_scalars add_text log_metric log_metrics set_description set_description_str
@@ -30,8 +32,6 @@ KEEPING_LISTS = frozenset(
     "tensor as_tensor from_numpy array cat stack concatenate list to cuda cpu".split()  # noqa: SIM905
 )
 """Their result is as long as what they are given."""
-
-APPENDING = frozenset(["append", "extend", "add", "appendleft"])
 
 
 @functools.cache

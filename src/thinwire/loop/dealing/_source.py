@@ -17,9 +17,9 @@ from typing import Any
 from torch.optim import Optimizer
 
 from thinwire._base.advice import method_words
+from thinwire.loop.base._code import Code, Names, calls_in, last_name
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.dealing._averages import Averages
-from thinwire.loop.dealing._code import Code, Names, calls_in, last_name
 from thinwire.loop.dealing._counters import Counters
 from thinwire.loop.dealing._surroundings import Surroundings
 from thinwire.methods import Method

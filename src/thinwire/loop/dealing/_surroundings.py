@@ -5,12 +5,9 @@ from __future__ import annotations
 import functools
 import inspect
 import linecache
-import sys
-import sysconfig
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from itertools import chain, islice
-from pathlib import PurePath
 from types import FrameType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
@@ -19,7 +16,7 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from thinwire.loop.base._frames import variables_of
+from thinwire.loop.base._frames import homes_of, is_installed, variables_of
 
 _MOST_OBJECTS = 20_000
 """The nearest ones are looked at, which takes some hundredths of a second."""
@@ -87,7 +84,7 @@ class Surroundings:
 
     def sources(self) -> dict[str, str]:
         """The script's own code by file, as far as its frames and objects lead to it."""
-        homes = {id(home): home for held in self.objects for home in _homes(held.value)}
+        homes = {id(home): home for held in self.objects for home in homes_of(held.value)}
         files = {x.f_code.co_filename: x.f_globals for x in reversed(self._frames)}
         files |= {x["__file__"]: x for x in homes.values() if "__file__" in x and self._is_own(x)}
         return {file: "".join(linecache.getlines(file, home)) for file, home in files.items()}
@@ -97,31 +94,11 @@ class Surroundings:
         if package in (self._package, "__main__"):
             return True
         file = home.get("__file__")
-        return package != "thinwire" and isinstance(file, str) and not _is_installed(file)
-
-
-@functools.cache
-def _is_installed(file: str) -> bool:
-    path = PurePath(file)
-    is_in_site = not {"site-packages", "dist-packages"}.isdisjoint(path.parts)
-    return is_in_site or path.is_relative_to(sysconfig.get_path("stdlib"))
+        return package != "thinwire" and isinstance(file, str) and not is_installed(file)
 
 
 def _home(value: Any) -> dict[str, Any]:
-    return next(_homes(value), {})
-
-
-def _homes(value: Any) -> Iterator[dict[str, Any]]:
-    """The names of the modules that define something. No lazy module or proxy is woken."""
-    kind = type(value)
-    if issubclass(kind, ModuleType):
-        yield ModuleType.__getattribute__(value, "__dict__")
-    elif kind is FunctionType:
-        yield value.__globals__
-    else:
-        for base in (value if issubclass(kind, type) else kind).__mro__:
-            if (module := sys.modules.get(base.__module__)) is not None:
-                yield from _homes(module)
+    return next(homes_of(value), {})
 
 
 def _is_plain_holder(value: Any) -> bool:

@@ -7,9 +7,9 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from thinwire.loop.dealing._harmless import APPENDING
-
 Function = ast.FunctionDef | ast.AsyncFunctionDef
+
+APPENDING = frozenset(["append", "extend", "add", "appendleft"])
 
 CALLED_BY_OBJECT = ("forward", "__call__")
 """A call of an object leads to these, so the source doesn't show where they are called."""
