@@ -515,6 +515,10 @@ def pass_on(output, y):
     return mean_loss(output, y - theirs.mean(0))
 
 
+def in_batch_negatives(output, y):
+    return nn.functional.cross_entropy(output @ output.flip(1).T, torch.arange(len(y)))
+
+
 def gather_objects(output, y):
     dist.all_gather_object([None, None], y)
     return mean_loss(output, y)
@@ -547,6 +551,7 @@ OBSTACLES = {
     "a gather": (lambda: {"loss_of": gather_targets}, "all_gather at test_unequal_batches.py"),
     "statistics": (lambda: {"loss_of": sum_statistics}, "more than single numbers inside a step"),
     "a neighbour": (lambda: {"loss_of": pass_on}, "batch_isend_irecv at"),
+    "negatives": (lambda: {"loss_of": in_batch_negatives}, "the loss couples the samples"),
     "objects": (lambda: {"loss_of": gather_objects}, "all_gather_object at"),
     "after a step": (
         lambda: {"after_step": lambda _, __, x: dist.all_reduce(x.sum(0))},
@@ -650,6 +655,32 @@ def test_statistics_that_come_later_make_the_batches_equal_again():
     assert "between two steps. With --parts equal they are equal from the start" in run.told
 
 
+def test_a_loss_that_couples_samples_from_a_later_epoch_on_makes_the_batches_equal_again():
+    losses = itertools.chain([mean_loss] * 40, itertools.repeat(in_batch_negatives))
+    with unequal() as run:
+        sizes = train(run, epochs=4, loss_of=lambda *args: next(losses)(*args))
+    assert (sizes[39], sizes[-1]) == ((24, 8), (16, 16))
+    assert "because the loss couples the samples of a batch" in run.told
+
+
+@pytest.mark.parametrize(("parts", "size"), [(None, 16), ("auto", 16), ((3.0, 1.0), 24)])
+def test_a_coupled_loss_inside_the_model_is_found_behind_ddps_own_nodes(parts, size):
+    class WithLoss(Net):
+        def forward(self, x, y):
+            return {"loss": (super().forward(x) - y).square().mean().sqrt()}
+
+    with unequal(parts) as run:
+        model = nn.parallel.DistributedDataParallel(WithLoss(run), find_unused_parameters=True)
+        optimizer, scaler = torch.optim.SGD(model.parameters(), 0.05), torch.GradScaler("cpu")
+        with tw.ddp_hook(model, method="auto", deadline=60):
+            for _, x, y in loader_of(Rows(640)):
+                scaler.scale(model(x, y)["loss"]).backward()
+                scaler.step(optimizer)
+                scaler.update()
+    assert gathered(len(x))[0] == size
+    assert run.told.count("the loss couples the samples of a batch") == 1
+
+
 def test_a_late_gather_of_unequal_tensors_names_the_cause_and_the_flag():
     def gather(step, _, x):
         if step == 40:
@@ -663,24 +694,33 @@ def test_a_late_gather_of_unequal_tensors_names_the_cause_and_the_flag():
     assert not run.launcher.allows
 
 
-@pytest.mark.parametrize("when", ["before", "after"])
-def test_reading_the_samplers_length_gets_a_warning(when):
+def test_a_script_that_has_read_the_samplers_length_keeps_equal_batches():
     loader = loader_of(Rows(640))
     with unequal() as run:
-        assert when == "after" or len(loader.sampler) == 320
-        assert len(loader) == 20
-        train(run, loader=loader)
-        assert when == "before" or len(loader.sampler) == 320
+        assert len(loader.sampler) == 320
+        sizes = train(run, loader=loader)
+    assert set(sizes) == {(16, 16)}
     (line,) = [line for line in run.told.splitlines() if "sampler's length" in line]
+    assert "stay equal" in line
     assert "test_unequal_batches.py:" in line
-    assert "--parts equal" in line
 
 
-def test_asking_whether_there_is_a_sampler_gets_no_warning():
+def test_reading_the_samplers_length_after_the_trial_gets_a_warning_and_equal_batches():
+    loader = loader_of(Rows(640))
+    with unequal() as run:
+        sizes = train(
+            run, "auto", 3, loader, after_step=lambda step, *_: step == 30 and len(loader.sampler)
+        )
+    assert (sizes[29], sizes[-1]) == ((24, 8), (16, 16))
+    assert "reads the sampler's length after unequal batches" in run.told
+
+
+def test_asking_whether_there_is_a_sampler_or_for_its_batches_is_no_obstacle():
     loader = loader_of(Rows(640))
 
     def ask(*_):
         loader.sampler and loader.sampler.set_epoch(0)
+        assert len(loader.sampler) % 16 == 0  # as Ultralytics does
         return [not loader.sampler, 1 if loader.sampler else 0, loader.sampler or None]
 
     with unequal() as run:

@@ -178,3 +178,20 @@ def test_sgd_returns_to_equal_batches_if_the_kind_of_loss_stays_unclear(
     lines = [line for line in run.told.splitlines() if "means or sums" in line]
     assert len(lines) == bool(words)
     assert all(words in line for line in lines)
+
+
+@pytest.mark.parametrize("method", ["auto", "ssgd", "continuous"])
+def test_a_script_whose_totals_assume_equal_batches_keeps_them_and_equal_steps(method):
+    with unequal("auto") as run:
+        model, optimizer = wrapped(run)
+        loader, world, counted = loader_of(20), dist.get_world_size(), 0
+        with tw.ddp_hook(model, method=method, deadline=60) as hook:
+            for _, x, y in loader:
+                LOSSES["mean"](model(x), y).backward()
+                optimizer.step()
+                counted += len(x) * world
+            hook.division.keep_steps_equal(None)
+            obstacle = hook.division.step_obstacle
+    assert counted == len(loader.dataset)
+    assert "counts all ranks' samples as its own times the number of ranks" in obstacle.reason
+    assert f"because {obstacle.reason}" in run.told

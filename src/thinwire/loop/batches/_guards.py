@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import dis
+import linecache
 import os
+import re
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
@@ -38,6 +40,9 @@ _LONGEST_STACK = 256
 
 _CALLERS = 3
 """Functions around a collective whose variables are searched for those numbers."""
+
+_COUNTS_BATCHES = re.compile(r"[^/]*\blen\([\w.]+\)[\w. +)-]*[/%]")
+"""A line that divides a sampler's length, for the number of batches or the size of the last."""
 
 _own_collectives: list[None] = []
 
@@ -214,7 +219,9 @@ class SamplerLength:
         # Samplers and loaders ask for it, to count their batches.
         if frame is None or frame.f_code.co_name in ("__len__", "__iter__", "__init__"):
             return plain(sampler)
-        if not (_module_of(frame).startswith(_PASSING_ON) or _tests_truth(frame)):
+        if _module_of(frame).startswith(_PASSING_ON) or _tests_truth(frame):
+            return plain(sampler)
+        if not _COUNTS_BATCHES.match(linecache.getline(frame.f_code.co_filename, frame.f_lineno)):
             self._on_read(sampler, place_in_script())
         return plain(sampler)
 

@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import statistics
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Sequence, Sized
 from typing import Any, NamedTuple
 
 import msgspec
 import torch
 from torch import nn
 
+from thinwire._base import log
 from thinwire.loop.batches._feed import Feed, has_batch_norm
-from thinwire.loop.batches._passes import GlobalBatch
+from thinwire.loop.batches._passes import GlobalBatch, Pass
 from thinwire.loop.batches._room import Room, RoomMeter
 from thinwire.loop.batches._sizes import Sizes, Timing
+from thinwire.loop.batches._totals import Counts, unequal_total
 from thinwire.loop.batches._trial import Computation, Trial
 from thinwire.loop.core._division import Obstacle
+from thinwire.loop.public import rank, size
 from thinwire.tasks.fingerprint import data_fingerprint
 
 BATCH_NORM_LEAST = 8
@@ -190,8 +193,9 @@ class Reporter:
         current = feed.current
         is_new = current is None or current.loader is not self.compared
         order, data = None, {}
-        if self.compares and current is not None and (order := current.digest()):
-            data = data_fingerprint(current.dataset) if is_new else {}
+        if self.compares and current is not None and (order := current.digest()) and is_new:
+            data = data_fingerprint(current.dataset)
+            self.doubt = self._unequal_total(current, models[0]) or self.doubt
         losses = [
             BatchLoss(batch.position, model, batch.sizes, sum(abs(float(loss)) for loss in losses))
             for batch, by_model in self._losses
@@ -220,3 +224,15 @@ class Reporter:
             work=self._trial.work.reason,
             is_borne=self.computation in self._trial.borne,
         )
+
+    def _unequal_total(self, current: Pass, model: nn.Module) -> Obstacle | None:
+        global_batch = self._feed.global_batch
+        with log.tolerating("reading the script's totals"):
+            counts = Counts(
+                world=size(),
+                batch=current.batch,
+                own_batch=current.batch if global_batch is None else global_batch.sizes[rank()],
+                samples=len(current.dataset) if isinstance(current.dataset, Sized) else 0,
+            )
+            return unequal_total(counts, model)
+        return None

@@ -9,6 +9,7 @@ has DDP's samples. This file connects the parts with the script's calls:
     _models.py                        weighs each model's losses
     ../core/_division.py              holds what is decided, and why batches stay equal
     _guards.py, _trial.py             notice what assumes equal batches, and act on it
+    _coupling.py, _totals.py          notice a loss or a total that does
     _work.py                          says when it is too late for a trial
     _takeover.py                      gives a lost rank's samples to the others
 """
@@ -32,6 +33,7 @@ from thinwire._base.observing import tell
 from thinwire._base.parts import Parts
 from thinwire._base.torch_internals import inside_join, tree_leaves, tree_map_only
 from thinwire.loop.batches._balancer import Balancer, Policy
+from thinwire.loop.batches._coupling import couples_samples
 from thinwire.loop.batches._feed import Feed
 from thinwire.loop.batches._guards import (
     SamplerLength,
@@ -65,6 +67,16 @@ _SEVERAL_MODELS = "the script has begun to train another model"
 _OWN_DATA = Obstacle(f"{OWN_DATA} says that the hosts have different data")
 _OWN_HOOK = Obstacle("the script's own communication hook hides the ranks' speeds", Cause.DOUBT)
 _JOIN = Obstacle("the script trains inside DDP's join()", Cause.DOUBT)
+_COUPLED = Obstacle("the loss couples the samples of a batch", Cause.DOUBT)
+
+_CHECKED_STEPS = 2
+"""The first steps, whose losses are checked. Their times and their memory don't count."""
+
+_MOST_CHECKS = 16
+"""Backward passes that are checked in them. A step may accumulate hundreds of batches."""
+
+_CHECK_INTERVAL = 100
+"""Batches between later checks, from each epoch's first on. A loss may gain a term later."""
 
 _KEPT_NUMBERS = 16
 """Single numbers of the script's collectives among which its loss is looked for."""
@@ -98,6 +110,7 @@ class UnequalBatches:
         self._stacks = StackedNumbers()
         self._has_evaluated = False
         self._num_forwards = 0
+        self._num_checks = 0  # of the present training's loss
         self._trained: TrainedModel | None = None  # by the last backward pass, where that matters
         # Between a forward and a backward pass: what collectives overwrite, and its earlier value.
         self._overwritten: deque[tuple[torch.Tensor, torch.Tensor]] | None = None
@@ -183,6 +196,14 @@ class UnequalBatches:
                 journal.batch_factor = 1.0 if batch is None else batch.factor(model.hook.comm.rank)
         self._suspect = None
         self._has_evaluated = False
+        current = self._feed.current
+        if (
+            model is not None
+            and current is not None
+            and current.batches is not self._watched_batches
+        ):
+            self._watched_batches = current.batches
+            self._check_length()
         if batch is not None and batch.is_divided:
             if is_new_batch:
                 self._check_divided(batch)
@@ -218,6 +239,8 @@ class UnequalBatches:
             balancer = Balancer(self._feed, self.trial, policy, self._fixed, self._on_end)
             self._balancer = balancer
             self._has_successor = False
+            self._watched_batches = None
+            self._num_checks = 0
         if (model := balancer.attach(hook)) is None:
             balancer.reporter.obstacle = Obstacle(_SEVERAL_MODELS)
             balancer.end_shares(_SEVERAL_MODELS)
@@ -320,6 +343,7 @@ class UnequalBatches:
         losses = args[0] if args else kwargs["tensors"]
         if balancer.reporter.computation is None:
             balancer.reporter.computation = self._computation(balancer, losses)
+        self._check_loss(balancer, global_batch, losses)
         if is_first:  # a later pass, as of a probe, may follow the sums for a log
             for model in balancer.models:
                 model.grown_loss.before_backward(self._feed.num_requests)
@@ -384,18 +408,11 @@ class UnequalBatches:
     # What assumes equal batches.
 
     def _check_divided(self, global_batch: GlobalBatch) -> None:
-        current = self._feed.current
-        assert current is not None
         own = global_batch.sizes[rank()]
         if global_batch.is_taken_over:
             self.trial.grown_to = max(self.trial.grown_to, own)
             if self._feed.obstacle:  # no meeting would act on it any more
                 self.trial.fail(self._feed.obstacle.reason)
-        if current.batches is not self._watched_batches:
-            self._watched_batches = current.batches
-            for sampler in list(samplers_in(current.batches, current.dataset))[1:]:
-                self._sampler_length.watch(type(sampler))
-        self._warn_of_length()
 
     def _check_shapes(self, ddp: DistributedDataParallel, global_batch: GlobalBatch) -> None:
         """Watch the layers in each model's first pass with a larger batch."""
@@ -409,23 +426,43 @@ class UnequalBatches:
     def _on_length(self, sampler: Any, place: str) -> None:
         with contextlib.suppress(TypeError):  # one that can't be hashed
             self._length_read[sampler] = place
-        if self.trial.has_begun:
-            self._warn_of_length()
+        is_late = self.trial.has_begun and not (self.trial.is_on or self._fixed)
+        if self._check_length() and is_late and not (self._has_warned or rank()):
+            self._has_warned = True  # equal batches come too late for the figure of this line
+            tell(
+                f"warning: {place} reads the sampler's length after unequal batches. If the script "
+                f"divides a rank's own total by it, start with {EQUAL_FLAG}"
+            )
 
-    def _warn_of_length(self) -> None:
+    def _check_length(self) -> bool:
+        """Whether the script has read the length of the training's sampler, which is a doubt."""
         current = self._feed.current
-        if self._has_warned or current is None or not self._length_read:
-            return
+        if current is None or self._balancer is None:
+            return False
         inner = list(samplers_in(current.batches, current.dataset))[1:]
+        for sampler in inner:
+            self._sampler_length.watch(type(sampler))
         for sampler, place in list(self._length_read.items()):
-            if any(sampler is part for part in inner) and not self._has_warned:
-                self._has_warned = True
-                if not rank():
-                    tell(
-                        f"warning: {place} reads the sampler's length, but the ranks' batches are "
-                        "unequal, so a rank has more or fewer samples than that. If the script "
-                        f"divides a rank's own total by it, start with {EQUAL_FLAG}"
-                    )
+            if any(sampler is part for part in inner):
+                reason = f"{place} reads the sampler's length, which holds only for equal batches"
+                reporter = self._balancer.reporter
+                reporter.doubt = reporter.doubt or Obstacle(reason, Cause.DOUBT)
+                return True
+        return False
+
+    def _check_loss(self, balancer: Balancer, global_batch: GlobalBatch, losses: Any) -> None:
+        current = self._feed.current
+        assert current is not None
+        if not balancer.is_active or balancer.reporter.doubt:
+            return
+        # A last layer that begins with zeros shows nothing in the first step.
+        is_early = balancer.meetings.count < _CHECKED_STEPS and self._num_checks < _MOST_CHECKS
+        if is_early or current.current % _CHECK_INTERVAL == 0:
+            self._num_checks += 1
+            own = global_batch.sizes[balancer.hook.comm.rank]
+            check: Any = torch.compiler.disable(couples_samples)  # the whole step may be compiled
+            if check(tree_leaves(losses), own):
+                balancer.reporter.doubt = _COUPLED
 
     def _on_collective(self, make_call: Callable[[Collective], Any], call: Collective) -> Any:
         name, args, kwargs = call

@@ -31,6 +31,7 @@ class Cause(Enum):
     RATES = 1  # the script sets the learning rate itself, so its schedulers can't be held back
     DOUBT = 2  # it may need that division, or the ranks' speeds can't be followed
     NO_GAIN = 3  # no other division is possible and faster
+    TOTALS = 4  # its own totals hold only if each rank has DDP's number of samples
 
 
 class Obstacle(NamedTuple):
@@ -77,7 +78,10 @@ class Division:
     def step_obstacle(self) -> Obstacle | None:
         """Why the numbers of steps can't follow the speeds, as far as this rank knows after a step;
         None if they can."""
-        return self._step_obstacle or self.check_steps()
+        obstacle = self._step_obstacle or self.check_steps()
+        if obstacle is None and self.batch_obstacle and self.batch_obstacle.cause is Cause.TOTALS:
+            return self.batch_obstacle  # more steps would spoil them as larger batches do
+        return obstacle
 
     @property
     def mode(self) -> Mode:
