@@ -370,7 +370,7 @@ model.get_input_embeddings().register_forward_pre_hook(
 )
 settings = trl.SFTConfig(
     "out", per_device_train_batch_size=4, num_train_epochs=1, logging_steps=5, use_cpu=True,
-    bf16=False, gradient_checkpointing=False,
+    bf16=False, gradient_checkpointing=False, include_num_input_tokens_seen="all",
     disable_tqdm=True, max_grad_norm=100,
 )
 rows = datasets.Dataset.from_dict({"input_ids": torch.randint(2, 16, (480, 8)).tolist()})
@@ -379,7 +379,7 @@ trainer.train()
 logs = [log for log in trainer.state.log_history if "loss" in log]
 before, last = logs[-2:]
 assert tokens[-1] == 64, tokens
-for name in ["num_tokens"]:
+for name in "num_tokens", "num_input_tokens_seen":
     assert last[name] - before[name] == sum(tokens[-5:]), logs
 for name in "loss", "entropy":
     assert all(abs(log[name] / math.log(16) - 1) < 0.05 for log in logs[-5:]), logs

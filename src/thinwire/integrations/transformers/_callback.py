@@ -208,7 +208,8 @@ class _RankEvents(TrainerCallback):
         if self._steps is not None:
             self._steps.end_log()
         loss_key = next((k for k in logs if k.startswith("eval_") and k.endswith("_loss")), None)
-        if "train_runtime" in logs:  # the last event before the best model is loaded
+        # With include_num_input_tokens_seen, every log has a "train_runtime".
+        if "train_runtime" in logs and "train_loss" in logs:  # just before the best model is loaded
             self._close()
         elif self.hook is not None and loss_key:
             loss = logs.get("eval_loss", logs[loss_key])
