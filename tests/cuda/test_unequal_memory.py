@@ -1,5 +1,7 @@
 """Unequal batches over NCCL: what fits a GPU under DDP still fits."""
 
+import contextlib
+import os
 import warnings
 
 import pytest
@@ -12,7 +14,10 @@ from torch.utils.data import DataLoader, DistributedSampler
 from unequal_ranks import unequal
 
 import thinwire as tw
+from thinwire._backend.estimates import repeating_for_lost
+from thinwire.run._unedited._sums import Sums
 from thinwire.testing.processes import run_processes
+from thinwire.wire._lost import Decider, allow_lost_hosts
 
 pytestmark = pytest.mark.device(gpus=2)
 
@@ -103,3 +108,40 @@ def test_a_batch_grows_only_as_far_as_its_gpu_has_room():
         "varying shapes on equal GPUs": (16, True),
         "varying shapes, and a larger GPU": (20, False),
     }, (fast, slow)
+
+
+def survivor(rank, size, room):
+    """This rank's last batch size, and why it takes over no samples."""
+    warnings.simplefilter("ignore")
+    become_host(rank)
+    nn.Linear(4, 4).cuda()(torch.ones(2, 4).cuda()).sum().backward()
+    allow_lost_hosts(Decider(lambda: True, lambda *_: None))
+    dist.init_process_group("gloo")
+    data = torch.randn(2 * BATCH * STEPS, LONGEST, 4, generator=torch.Generator().manual_seed(0))
+    with contextlib.ExitStack() as ending, unequal(seconds=(0.01, 0.01)) as run:
+        model = DistributedDataParallel(Net(run).cuda())
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        Sums(lambda: run.batches, lambda: False)
+        limit_memory(room)
+        with tw.ddp_hook(model, method="auto"):
+            for step, x in enumerate(DataLoader(data, BATCH, sampler=DistributedSampler(data))):
+                if (rank, step) == (1, 12):
+                    os._exit(9)
+                (loss := model(x.cuda()).sub(1).square().mean()).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                dist.all_reduce(total := loss.detach().clone())
+            assert total == 2 * loss
+            obstacle = run.batches.why_no_takeover()
+        ending.enter_context(repeating_for_lost())  # `unequal` gathers the ranks' words
+    return len(x), obstacle
+
+
+@pytest.mark.parametrize(
+    ("room", "expected"),
+    [(48, (32, "")), (24, (16, "rank 0's GPU may have no room for a batch of 32"))],
+)
+def test_a_survivor_takes_over_samples_only_if_its_gpu_has_room(room, expected):
+    env = {"THINWIRE_BACKEND": "thinwire", "THINWIRE_HOSTS": "1"}
+    env_of = [{"THINWIRE_HOST_ID": letter} for letter in "ab"]
+    assert run_processes(survivor, 2, room, env=env, env_of=env_of, deadline=600)[0] == expected

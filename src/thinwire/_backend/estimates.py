@@ -23,11 +23,8 @@ Parts: TypeAlias = Sequence[torch.Tensor | None]
 GATHER = "GATHER"
 """Stands for a gather, beside the names of torch's `ReduceOp`."""
 
-Total: TypeAlias = torch.Tensor
-"""The survivors' sum of the counts of a step, such as its tokens."""
-
-on_total: list[Callable[[Total], None]] = []
-"""Called, by any thread, whenever a script sums such counts without a lost rank."""
+on_count: list[Callable[[], None]] = []
+"""Called, by any thread, whenever a script sums a step's count without a lost rank."""
 
 
 class StandIn(Protocol):

@@ -98,6 +98,7 @@ class Balancer:
         reporter: writes this rank's reports.
         division: that of the present stage, which gets each decision.
         is_active: whether the ranks still meet.
+        largest: each rank's largest batch, as its memory allows; none before the first meeting.
     """
 
     meetings: Meetings
@@ -115,6 +116,7 @@ class Balancer:
         self.models: list[TrainedModel] = []
         self.division = Division()
         self.is_active = True
+        self.largest: Sequence[float] = ()
         self._feed = feed
         self._trial = trial
         self._policy = policy
@@ -203,6 +205,9 @@ class Balancer:
     def _meet(self, reports: list[Report], is_over: bool) -> None:
         self._is_over = is_over
         self._learn_loss(reports)
+        rooms = [report.room for report in reports]
+        shapes_vary = any(report.shapes_vary for report in reports)
+        self.largest = largest_batches(rooms, reports[0].batch, shapes_vary)
         timings = [report.timing for report in reports if report.timing is not None]
         timings = timings if len(timings) == len(reports) else []
         if not self.reporter.compares:
@@ -381,10 +386,8 @@ class Balancer:
         self, rule: ShareRule, reports: Sequence[Report], timings: Sequence[Timing]
     ) -> None:
         batch = reports[0].batch
-        rooms = [report.room for report in reports]
-        most = largest_batches(rooms, batch, any(report.shapes_vary for report in reports))
         self._least = max(report.least for report in reports)
-        limits = Limits(batch=batch, least=self._least, most=[max(x, batch) for x in most])
+        limits = Limits(batch=batch, least=self._least, most=[max(x, batch) for x in self.largest])
         before = rule.sizes
         is_first = not self._has_tried
         if self._has_tried:

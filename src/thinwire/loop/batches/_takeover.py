@@ -14,7 +14,6 @@ from typing import Any
 
 import torch
 
-from thinwire._backend.estimates import Total
 from thinwire.loop.batches._loss_kind import LossKind
 from thinwire.loop.batches._passes import GlobalBatch
 
@@ -44,6 +43,24 @@ def taken_over(batches: Sequence[Sequence[Any]], lost: Sequence[int]) -> list[li
             batch.extend(left[start:stop])
             start = stop
     return result
+
+
+def why_no_room(sizes: Sequence[int], lost: Sequence[int], largest: Sequence[float]) -> str:
+    """Why a survivor's GPU can't take over its part of the lost ranks' samples; "" if all can.
+
+    Args:
+        sizes: every rank's batch before any loss.
+        lost: the lost ranks, in the order of their loss.
+        largest: every rank's largest batch; see `_room.py`.
+
+    >>> why_no_room([8, 8, 8], [1], [16, 0, 12]), why_no_room([8, 8, 8], [1, 2], [16, 0, 12])
+    ('', "rank 0's GPU may have no room for a batch of 24")
+    """
+    batches = taken_over([range(size) for size in sizes], lost)
+    for rank, batch in enumerate(batches):
+        if len(batch) > max(largest[rank], sizes[rank]):
+            return f"rank {rank}'s GPU may have no room for a batch of {len(batch)}"
+    return ""
 
 
 class GrownLoss:
@@ -85,7 +102,7 @@ class GrownLoss:
         # Most losses are means, and one batch's may be twice as large by chance.
         return is_nearer and (self._has_divisor or min(self._losses) > self._largest_before)
 
-    def on_total(self, _: Total, num_requests: int) -> None:
+    def on_count(self, num_requests: int) -> None:
         """The script has summed a count, after so many requests for a batch. Any thread calls."""
         self._counted_at = num_requests
 

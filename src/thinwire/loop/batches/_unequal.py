@@ -47,6 +47,7 @@ from thinwire.loop.batches._guards import (
 from thinwire.loop.batches._models import OUTPUT, TrainedModel, model_behind, trains
 from thinwire.loop.batches._orders import refuse_collective, samplers_in
 from thinwire.loop.batches._passes import GlobalBatch
+from thinwire.loop.batches._takeover import why_no_room
 from thinwire.loop.batches._trial import EQUAL_FLAG, Computation, Trial
 from thinwire.loop.core._division import Cause, Obstacle
 from thinwire.loop.core._losses import nodes_behind
@@ -123,8 +124,8 @@ class UnequalBatches:
         self._feed.watch(self.undo)
         schedule_watchers.append(self._on_schedule)
         self.undo.callback(schedule_watchers.remove, self._on_schedule)
-        estimates.on_total.append(self._on_total)
-        self.undo.callback(estimates.on_total.remove, self._on_total)
+        estimates.on_count.append(self._on_count)
+        self.undo.callback(estimates.on_count.remove, self._on_count)
         self._sampler_length = SamplerLength(self._on_length, self.undo)
         events = (
             (observer.wrapping, self._on_wrap),
@@ -307,26 +308,33 @@ class UnequalBatches:
         """The samples of these ranks in the global batches that are drawn beyond that one."""
         return sum(ahead.sizes[rank] for ahead in self._feed.drawn_ahead for rank in ranks)
 
-    def why_no_takeover(self) -> str:
-        """What keeps the ranks from taking over another's samples; "" if nothing."""
+    def why_no_takeover(self, newly_lost: Sequence[int] = ()) -> str:
+        """What keeps the ranks from taking over the lost ones' samples; "" if nothing."""
         balancer = self._balancer
         if balancer is None or balancer.hook.closed:
             return _SEVERAL_MODELS
         agreed = balancer.division.batch_obstacle
-        for obstacle in (agreed, balancer.reporter.obstacle, self._feed.obstacle):
+        reporter = balancer.reporter
+        for obstacle in (agreed, reporter.obstacle, reporter.doubt, self._feed.obstacle):
             # A mere doubt is no reason to leave samples out.
-            if obstacle is not None and obstacle.cause is Cause.SCRIPT:
+            if obstacle is not None and obstacle.cause not in (Cause.DOUBT, Cause.NO_GAIN):
                 return obstacle.reason
-        return ""
+        lost = list(dict.fromkeys([*lost_ranks(balancer.hook.comm), *newly_lost]))
+        current = self._feed.current
+        if not lost or current is None or next(balancer.hook.model.parameters()).is_cpu:
+            return ""
+        sizes = balancer.division.sizes or (current.batch,) * size()
+        # All survivors judge by the last meeting's reports, and so alike.
+        return why_no_room(sizes, lost, balancer.largest or sizes)
 
     def _lost(self) -> Sequence[int]:
         if self._balancer is None or not (lost := lost_ranks(self._balancer.hook.comm)):
             return ()
         return () if self.why_no_takeover() else lost
 
-    def _on_total(self, total: estimates.Total) -> None:
+    def _on_count(self) -> None:
         for model in list(self._balancer.models) if self._balancer else ():
-            model.grown_loss.on_total(total, self._feed.num_requests)
+            model.grown_loss.on_count(self._feed.num_requests)
 
     # The weight of a gradient.
 

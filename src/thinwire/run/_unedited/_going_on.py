@@ -173,7 +173,7 @@ class GoingOn:
             obstacle = "the script needs equally many steps on all ranks" * desk.is_even
         elif self.unequal is None:
             obstacle = "their batches must stay equal"
-        elif not (obstacle := self.unequal.why_no_takeover()):
+        elif not (obstacle := self.unequal.why_no_takeover(ranks)):
             count += self.unequal.samples_ahead(ranks)
         if not obstacle:
             return f"The others take over its samples. {_left_out_words(count)}"

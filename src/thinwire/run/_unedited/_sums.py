@@ -226,8 +226,8 @@ class _Call:
         if not (is_loss_K | is_kept_K | is_count_K).all():
             return None
         if is_count_K.any():
-            for call in estimates.on_total:
-                call(torch.stack(present).sum(0)[is_count_K])
+            for call in estimates.on_count:
+                call()
         # Until a takeover begins, the method lets the survivors' gradient count for all ranks. A
         # count by which the loss is divided must do the same.
         mean_K = torch.stack(present).double().mean(0)
