@@ -113,3 +113,32 @@ def test_a_summed_loss_keeps_its_size_when_it_is_divided_by(name, size, seconds,
     for distance, loss, samples in steps[steps_to_learn:]:
         assert distance < 1e-12, steps
         assert (loss, samples) == (pytest.approx(1, abs=1e-12), BATCH * size), steps
+
+
+def host_with_coupled_loss(rank, size):
+    """The sizes of this rank's batches, and why it takes over no samples."""
+    allow_lost_hosts(Decider(lambda: True, lambda *_: None))
+    dist.init_process_group("gloo")
+    data = Rows(BATCH * size * STEPS)
+    sizes = set()
+    with contextlib.ExitStack() as ending, unequal(seconds=EVEN) as run:
+        model, optimizer = wrapped(run, lr=0.01)
+        with tw.ddp_hook(model, method="auto", deadline=60):
+            loader = DataLoader(data, BATCH, sampler=DistributedSampler(data))
+            for step, (_, x, y) in enumerate(loader):
+                if (rank, step) == (1, LOST_AT):
+                    os._exit(9)
+                (model(x) - y).square().mean(1).logsumexp(0).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                sizes.add(len(x))
+            reason = run.batches.why_no_takeover()
+        ending.enter_context(repeating_for_lost())
+    return sizes, reason
+
+
+def test_a_survivors_batch_keeps_its_size_if_the_loss_couples_samples():
+    env = {"THINWIRE_BACKEND": "thinwire", "THINWIRE_HOSTS": "1"}
+    env_of = [{"THINWIRE_HOST_ID": letter} for letter in "ab"]
+    outcome = run_processes(host_with_coupled_loss, 2, env=env, env_of=env_of, deadline=120)[0]
+    assert outcome == ({BATCH}, "the loss couples the samples of a batch")

@@ -160,7 +160,7 @@ def test_a_total_in_a_frameworks_step_is_found(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("divisor", "cause"), [("len(loader.sampler)", Cause.DOUBT), ("500", Cause.TOTALS)]
+    ("divisor", "cause"), [("len(loader.sampler)", Cause.BATCH), ("500", Cause.TOTALS)]
 )
 def test_only_the_samplers_length_still_allows_steps_by_speed(divisor, cause, tmp_path):
     assert verdict(tmp_path, loop(after=f"print(right / {divisor})"))[0].cause is cause

@@ -221,7 +221,7 @@ class Totals:
                     reason = f"{os.path.basename(file)}:{getattr(node, 'lineno', 0)} {how}"
                     # Where steps go by speed, this length is the number that the rank has had.
                     is_length = re.search(r"/ len\(\S*sampler\)$", ast.unparse(node))
-                    obstacles.append(Obstacle(reason, Cause.DOUBT if is_length else Cause.TOTALS))
+                    obstacles.append(Obstacle(reason, Cause.BATCH if is_length else Cause.TOTALS))
         return max(obstacles, key=lambda obstacle: obstacle.cause is Cause.TOTALS, default=None)
 
     def _fault(self, node: Any) -> str:

@@ -68,7 +68,7 @@ _SEVERAL_MODELS = "the script has begun to train another model"
 _OWN_DATA = Obstacle(f"{OWN_DATA} says that the hosts have different data")
 _OWN_HOOK = Obstacle("the script's own communication hook hides the ranks' speeds", Cause.DOUBT)
 _JOIN = Obstacle("the script trains inside DDP's join()", Cause.DOUBT)
-_COUPLED = Obstacle("the loss couples the samples of a batch", Cause.DOUBT)
+_COUPLED = Obstacle("the loss couples the samples of a batch", Cause.BATCH)
 
 _CHECKED_STEPS = 2
 """The first steps, whose losses are checked. Their times and their memory don't count."""
@@ -454,7 +454,7 @@ class UnequalBatches:
             if any(sampler is part for part in inner):
                 reason = f"{place} reads the sampler's length, which holds only for equal batches"
                 reporter = self._balancer.reporter
-                reporter.doubt = reporter.doubt or Obstacle(reason, Cause.DOUBT)
+                reporter.doubt = reporter.doubt or Obstacle(reason, Cause.BATCH)
                 return True
         return False
 

@@ -32,6 +32,7 @@ class Cause(Enum):
     DOUBT = 2  # it may need that division, or the ranks' speeds can't be followed
     NO_GAIN = 3  # no other division is possible and faster
     TOTALS = 4  # its own totals hold only if each rank has DDP's number of samples
+    BATCH = 5  # its loss or a figure depends on the size of a rank's batch, but not on its steps
 
 
 class Obstacle(NamedTuple):
