@@ -59,7 +59,7 @@ def test_json_and_toml_hold_everything(model, tmp_path):
     [
         (["alexnet", "--batch", "0"], "batch = 0; allowed"),
         (["resnet20", "--sequence", "9"], "sequence = 9 has no effect"),
-        (["alexnet", "--toml", "no/such/file"], "--toml no/such/file: cannot be written"),
+        (["alexnet", "--toml", "no/such/file"], "--toml no/such/file: must be a file in a folder"),
         (["nothing:at_all"], "Python's path"),
     ],
 )

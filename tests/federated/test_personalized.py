@@ -213,6 +213,10 @@ def test_a_finished_run_gets_a_head_for_each_client_and_compares_them(data):
 
     run(*train)
     assert not (out / "personalized").exists()
+    assert (
+        json.loads(run("predict", out / "earlier-1/personalized/s", red, "--json"))[0]["label"]
+        == "b"
+    )
 
 
 @pytest.mark.slow

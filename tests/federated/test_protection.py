@@ -1,8 +1,11 @@
 """Deployed runs on folders that change, with ledgers that last; and the folders that runs leave."""
 
+import base64
 import io
 import json
+import re
 import shutil
+import tarfile
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -15,6 +18,7 @@ from promises import promise
 from safetensors.torch import load_file
 from typer.testing import CliRunner
 
+from thinwire._base.outputs import NOTE
 from thinwire.cli.main import app
 from thinwire.cli.privacy import ask_staff
 from thinwire.errors import InputError, ThinwireError
@@ -532,7 +536,7 @@ def test_a_budget_replaces_no_model_but_its_own(run):
         run("run", hook=once("north", "evaluate", "kill the server"), epsilon=3)
     assert run("run", epsilon=3).results["sites"]["north"]["missing"] == ""
     for folder in ("run", "site-north"):  # earlier versions left no note
-        Path(folder, "checkpoints/model.txt").unlink()
+        Path(folder, NOTE).unlink()
     run("run", epsilon=3)
     assert "another run" not in run.text("north")
     shutil.copytree("plain/model", "site-north/model", dirs_exist_ok=True)
@@ -605,40 +609,61 @@ def test_neither_a_photos_metadata_nor_an_error_brings_a_name_into_the_folder(mo
     monkeypatch.setattr(ImageWorkload, "loss", loss)
     study = train_images("north", model=HEAD, clients=2, rounds=1, baselines=(), out="out")
     assert "JaneDoe" in repr(study.federated.rounds[0].left_out)
-    files = files_of("out")
-    assert Path("out/predictions/00.jpg") in files
-    assert [x.name for x, data in files.items() if b"JaneDoe" in data] in ([], ["report.html"])
+    pictures = re.findall('jpeg;base64,([^"]+)', Path("out-private.html").read_text())
+    assert pictures
+    written = [*files_of("out").values(), *map(base64.b64decode, pictures)]
+    assert not any(b"JaneDoe" in data for data in written)
 
 
 def test_a_simulated_budget_leaves_no_pictures_and_no_weights_without_noise(monkeypatch):
     use_fixed_noise(monkeypatch)
     assert simulate("fed", "out").central is not None
     assert sorted(path.relative_to("out").as_posix() for path in files_of("out")) == [
+        NOTE,
         "checkpoints/federated/server.pt",
         *(f"model/{name}" for name in ("config.json", "model.py", "model.safetensors")),
         "record.jsonl",
     ]
+    assert not Path("out-private.html").exists()
 
 
-@promise("Names of files and patients appear only in `report.html`")
-def test_only_the_report_names_files_and_without_it_a_new_one_names_none():
+def private_files(folder):
+    signs = b"JaneDoe", b"data:image/jpeg", b"\xff\xd8\xff\xe0\0\x10JFIF"
+    return [x.name for x, data in files_of(folder).items() if any(sign in data for sign in signs)]
+
+
+@promise("An output folder holds no name of a file or a patient")
+def test_names_and_pictures_lie_beside_the_folder(monkeypatch):
     Path("north/train/red/JaneDoe <b>.png").write_text("damaged")
     Path("north/JaneDoe letter.pdf").write_text("not used")
     shutil.copy("north/test/red/JaneDoe0.png", "north/train/red/JaneDoe-copy.png")
-    train_images("north", model=HEAD, clients=2, rounds=1, baselines=(), out="out")
-    for _ in range(2):
-        render("out")
-        assert [x.name for x, data in files_of("out").items() if b"JaneDoe" in data] == [
-            "report.html"
-        ]
-        page = Path("out/report.html").read_text()
-        assert page.index("<b>Private.</b>") < page.index("JaneDoe")
+    images = read_images(Path("north").absolute())
+    Path("out").mkdir()
+    for out in ("out", "."):
+        train_images(images, model=HEAD, clients=2, rounds=1, baselines=(), out=out)
+        assert "copies of test images: 1." in render(out).files[0].read_text()
+        assert private_files(out) == []
+        page = Path(out, "../out-private.html").read_text()
+        assert page.index("<b>Private.</b>") < page.index("<img") < page.index("JaneDoe")
         assert all(name in page for name in ("JaneDoe &lt;b&gt;.png", "JaneDoe-copy", "letter.pdf"))
-    Path("out/report.html").unlink()
-    shutil.rmtree("out/predictions")
-    page = render("out").files[0].read_text()
-    assert not any(text in page for text in ("JaneDoe", "Private", "<img"))
-    assert "copies of test images: 1." in page
+        if out == "out":
+            monkeypatch.chdir(out)
+
+
+@promise("moves them to `FOLDER-private`")
+@pytest.mark.parametrize("resume", [False, True])
+def test_a_folder_of_0_11_gives_up_its_private_files_and_loses_none(resume):
+    with tarfile.open(Path(__file__).parents[1] / "stored/af6bbbb6/image_folders.tar.xz") as file:
+        file.extractall(filter="data")
+    page, pictures = Path("study/report.html").read_bytes(), files_of("study/predictions")
+    assert b"JaneDoe" in page
+    if resume:
+        options = {"model": HEAD, "clients": 2, "rounds": 2, "baselines": (), "out": "study"}
+        assert train_images("flawed", **options).federated.resumed
+    assert len(render("study").files) >= 3
+    assert private_files("study") == []
+    assert Path("study-private/report.html").read_bytes() == page
+    assert sorted(files_of("study-private/predictions").values()) == sorted(pictures.values())
 
 
 def test_a_folder_whose_clients_are_patients_is_said_to_name_them():

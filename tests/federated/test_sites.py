@@ -2,6 +2,8 @@
 
 import itertools
 import json
+import shutil
+from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
@@ -289,8 +291,21 @@ def test_masks_and_boxes_are_predicted_in_the_images_own_pixels(tmp_path):
     (found,) = fed.predict(tmp_path / "segmentation", [photo], "cpu", masks=tmp_path / "masks")
     assert found["areas"] == {"a": 0, "b": 1}
     assert np.array_equal(Image.open(found["mask"]), np.ones((30, 50)))
-    with pytest.raises(InputError, match="is one of the images"):
+    with pytest.raises(InputError, match="already exists"):
         list(fed.predict(tmp_path / "segmentation", [photo], "cpu", masks=tmp_path))
+    segment = partial(
+        fed.predict, tmp_path / "segmentation", device="cpu", masks=tmp_path / "masks"
+    )
+    (other := tmp_path / "other").mkdir()
+    new, namesake = (shutil.copy(photo, other / name) for name in ("new.png", "photo.png"))
+    with pytest.raises(InputError, match=r"photo\.png already exists, from another"):
+        list(segment([new, namesake]))
+    assert not (tmp_path / "masks/new.png").exists()
+    assert len({each["mask"] for each in segment([photo, new, namesake])}) == 3
+    Image.new("L", (50, 30)).save(found["mask"])  # as somebody corrects it
+    with pytest.raises(InputError, match="was changed"):
+        list(segment([photo]))
+    assert not np.any(Image.open(found["mask"]))
     some, none = (
         next(fed.predict(tmp_path / "detection", [photo], "cpu", confidence=least))["boxes"]
         for least in (0.2, 1.0)

@@ -56,7 +56,10 @@ def test_the_report_has_every_client_as_text_and_the_model_predicts(data):
     assert {row["client"]: row["tested"] for row in summary["clients"]} == SITES
     assert "&lt;i&gt;north" in page
     assert not any(text in page for text in ("<i>north", "<u>green"))
-    assert page.count("data:image/jpeg") == 12
+    assert "<img" not in page
+    private_page = (data.parent / "run-private.html").read_text()
+    assert private_page.count("data:image/jpeg") == 12
+    assert "<u>green" not in private_page
     saved = runpy.run_path(str(out / "model" / "model.py"))
     network = saved["load"](out / "model")
     found = [saved["predict"](network, data / f"{i}.png")["probabilities"] for i in (1, 2)]
@@ -102,7 +105,8 @@ def test_a_run_without_updates_fails_and_leaves_the_folder_usable(data):
 
 def test_somebody_elses_model_is_not_overwritten(data):
     (data.parent / "run" / "model").mkdir(parents=True)
-    with pytest.raises(InputError, match="belongs to another run"):
+    (data.parent / "run" / "model" / "config.json").write_text("{}")
+    with pytest.raises(InputError, match=r"model/config\.json already exists"):
         command(data, "")
 
 
@@ -139,7 +143,8 @@ def test_uneven_classes_lead_with_the_balanced_score_and_names_stay_text(data):
     with (out / "curves.csv").open(newline="") as file:
         assert "'=SUM(1)\x1b[2J alone" in [row["label"] for row in csv.DictReader(file)]
     page = (out / "report.html").read_text()
-    assert all(text in page for text in ("recall, federated", "true class", "label from"))
+    assert all(text in page for text in ("recall, federated", "true class"))
+    assert "label from" in (data.parent / "run-private.html").read_text()  # it names the table
     assert sum(n for _, _, n in read_record(out).runs[0].scores.confusion) == 16
 
 

@@ -204,7 +204,7 @@ def test_the_report_is_lines_on_a_pipe_tables_on_a_terminal_and_whole_in_json(tm
     kept = json.loads((tmp_path / "d.json").read_text())
     assert (kept["schema"], kept["exit_code"], kept["findings"][0]["what"]) == (1, 1, "WHAT")
     assert kept["steps"]["1"]["count"] == 9
-    assert [f.name for f in tmp_path.iterdir()] == ["d.json"]
+    assert sorted(f.name for f in tmp_path.iterdir()) == [".thinwire-outputs", "d.json"]
 
 
 @pytest.mark.parametrize("terminal", [False, True])

@@ -9,6 +9,7 @@ import pytest
 from example_records import EXAMPLE_METHODS, write_example_record
 from rich.console import Console
 
+from thinwire._base.outputs import NOTE
 from thinwire.errors import InputError
 from thinwire.report import Recorder, read_record, render
 
@@ -29,7 +30,7 @@ def test_everything_is_written_and_the_record_is_left_as_it_was(folder):
     rendered, _ = _render(folder)
     names = {"report.html", "summary.json", "summary.csv", "curves.csv", "trace.json.gz"}
     assert {path.name for path in rendered.files} == names
-    assert {path.name for path in folder.iterdir()} == names | {"record.jsonl"}
+    assert {path.name for path in folder.iterdir()} == names | {"record.jsonl", NOTE}
     assert (folder / "record.jsonl").read_bytes() == before
 
 
@@ -100,3 +101,16 @@ def test_a_folder_that_cannot_be_written_says_so(folder):
             _render(folder)
     finally:
         folder.chmod(0o700)
+
+
+def test_a_scripts_own_summary_and_page_are_not_replaced(folder):
+    (folder / "summary.json").write_text("mine")
+    for _ in range(2):
+        rendered, said = _render(folder)
+        assert "summary.json is left as it is" in said
+        assert folder / "summary.json" not in rendered.files
+    (folder / "report.html").write_text("mine too")
+    with pytest.raises(InputError, match=r"report\.html already exists"):
+        _render(folder)
+    assert (folder / "summary.json").read_text() == "mine"
+    assert (folder / "report.html").read_text() == "mine too"

@@ -236,9 +236,23 @@ def test_privacy_that_would_have_no_effect_is_refused(images, members, tmp_path,
         train(images, tmp_path, members, **options)
 
 
-def test_only_the_report_names_files_and_it_says_that_it_is_private(images, members, tmp_path):
+def test_names_and_pictures_lie_beside_the_models_folder(images, members, tmp_path):
     flawed = replace(images, flaws=(Flaw("JaneDoe.png", "is listed twice", False),))
-    assert "JaneDoe" in repr(train(flawed, tmp_path, members)["notes"])
-    named = [x.name for x in tmp_path.rglob("*.*") if b"JaneDoe" in x.read_bytes()]
-    assert named == ["report.html"]
-    assert "<b>Private.</b>" in (tmp_path / "report.html").read_text()
+    results = train(flawed, tmp_path / "model", members, clinic="none")
+    assert "JaneDoe" in repr(results["notes"])
+    assert results["private_report"].endswith("model-private.html")
+    for sign in (b"JaneDoe", b"data:image/jpeg", b"<b>Private.</b>"):
+        named = [x.name for x in tmp_path.rglob("*.*") if sign in x.read_bytes()]
+        assert named == ["model-private.html"]
+
+
+def test_a_model_is_replaced_only_by_the_same_training(images, blurred, members, tmp_path):
+    train(images, tmp_path, members, clinic="none")
+    train(images, tmp_path, members, clinic="none")
+    first = (tmp_path / "heads.safetensors").read_bytes()
+    with pytest.raises(InputError, match=r"skin\.json already exists, from another"):
+        train(blurred, tmp_path, members, clinic="none", progress=lambda *_: pytest.fail("work"))
+    results = train(images, tmp_path, members, clinic="none", seed=1)
+    assert f"is now in {tmp_path / 'earlier-1'}" in results["notes"][-1]
+    assert (tmp_path / "earlier-1/heads.safetensors").read_bytes() == first
+    assert load_model(tmp_path / "earlier-1").classes == load_model(tmp_path).classes

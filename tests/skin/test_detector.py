@@ -104,7 +104,7 @@ def test_it_resumes_exactly_ignores_held_out_images_and_leaves_the_ensemble(few,
     shutil.rmtree(stopped / "detector")
     with pytest.raises(InputError, match=r"has no config\.json"):
         load_model(stopped)
-    train(few, whole, members)
+    train(replace(few, records=records), whole, members)
     assert (whole / "heads.safetensors").read_bytes() == (
         stopped / "heads.safetensors"
     ).read_bytes()

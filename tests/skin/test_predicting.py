@@ -84,7 +84,8 @@ def test_an_image_without_a_box_is_classified_whole(model, draw):
 @pytest.mark.parametrize("name", ["skin.json", "heads.safetensors", "backbones/0/config.json"])
 def test_a_copied_folder_holds_no_code_and_damage_is_reported(trained, tmp_path, name):
     copy = shutil.copytree(trained, tmp_path / "copy")
-    assert {path.suffix for path in copy.rglob("*.*")} == {".json", ".safetensors", ".html"}
+    endings = {path.suffix or path.name for path in copy.rglob("*.*")}
+    assert endings == {".json", ".safetensors", ".html", ".thinwire-outputs"}
     assert len(load_model(copy).classes) == 3
     (copy / name).write_text("{}")
     with pytest.raises(InputError, match="can't be loaded"):

@@ -106,7 +106,7 @@ def test_a_refusal_leads_to_a_manifest_to_fill_in_which_is_never_overwritten(mak
     line = ["fed", "data", str(tmp_path), "--manifest", str(file)]
     assert "lists the 2 images" in str(CliRunner().invoke(app, line).exception)
     file.write_bytes(file.read_bytes().replace(b".png,", b".png,mole"))
-    assert "exists already" in str(CliRunner().invoke(app, line).exception)
+    assert "already exists" in str(CliRunner().invoke(app, line).exception)
     assert [r.label for r in read_images(tmp_path)] == ["mole"] * 2
     assert CliRunner().invoke(app, [*line[:-1], str(tmp_path / "manifest.xlsx")]).exit_code == 0
     with pytest.raises(InputError, match="several manifests"):

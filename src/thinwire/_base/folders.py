@@ -4,23 +4,48 @@ from __future__ import annotations
 
 import datetime
 import itertools
+import os
 from collections.abc import Mapping
 from pathlib import Path
 
+from thinwire._base.outputs import refuse_existing
 from thinwire.errors import InputError
+
+_RECORD = ("record.jsonl",)
+_RUN_FOLDERS = {
+    "run": (_RECORD, ("report.html",)),
+    "simulate": (_RECORD, ("report.html",)),
+    "pilot": (_RECORD, ("report.html",)),
+    "compare": (_RECORD, ("report.html", "model.pt")),
+    "serve": ((*_RECORD, "state.pt"), ("model", "model.pt", "good.pt", "frozen.pt", "journal")),
+    "share": (("share.json",), ("report.html",)),
+    "demo": (("train.py",), ("report.html", "*-losses.json")),
+}
+"""For each verb, the files that show a folder to be a run's of it, and what a run writes there."""
+
+
+def check_run_folder(asked: Path | None, verb: str) -> None:
+    """Refuse a folder in which a new run would replace something. None is a new folder."""
+    if asked is None:
+        return
+    signs, written = _RUN_FOLDERS.get(verb, ((), ()))
+    if not any(os.path.exists(asked / name) for name in signs):
+        names = [path.name for pattern in written for path in sorted(asked.glob(pattern))]
+        refuse_existing("--out", asked, names)
 
 
 def claim_folder(asked: Path | None, verb: str) -> Path:
     """The folder asked for, or a new one, `runs/VERB-DATE-TIME`, that nobody else gets.
 
     Args:
-        asked: as given by `--out`; taken as it is.
+        asked: as given by `--out`.
         verb: what is done there.
 
     Raises:
-        InputError: a new folder cannot be made here.
+        InputError: a new folder cannot be made here, or `check_run_folder` refuses.
     """
     if asked is not None:
+        check_run_folder(asked, verb)
         return asked
     base = Path("runs") / f"{verb}-{datetime.datetime.now():%Y%m%d-%H%M%S}"
     for number in itertools.count(2):
@@ -56,7 +81,7 @@ def place_files(folder: Path, contents: Mapping[str, bytes]) -> None:
 
 
 def refuse_used(folder: Path | None, hint: str = "") -> None:
-    """Raise InputError if a record lies there already.
+    """Raise InputError if a record or a report lies there already.
 
     Args:
         folder: as given by `--out`; None is a new one.
@@ -64,6 +89,7 @@ def refuse_used(folder: Path | None, hint: str = "") -> None:
     """
     if folder is not None and (folder / "record.jsonl").exists():
         raise InputError(f"--out {folder} already holds a record; give another folder{hint}")
+    check_run_folder(folder, "run")
 
 
 class Stopped(KeyboardInterrupt):

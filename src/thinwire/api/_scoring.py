@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire._base.folders import claim_folder
+from thinwire._base.outputs import Outputs
 from thinwire.errors import InputError
 from thinwire.skin.progress import Progress, silent
 from thinwire.skin.settings import check_packages
@@ -44,13 +45,16 @@ def score(
     from thinwire._base.devices import choose_device
     from thinwire.federated import _scoring as of_fed
     from thinwire.federated.predicting import load_task
-    from thinwire.report._scored import write_scores
+    from thinwire.report._scored import FILES, write_scores
     from thinwire.skin import _scoring as of_skin
     from thinwire.skin.model import load_model
     from thinwire.vision import read_images
 
     if out and out.is_file():
         raise InputError(f"--out {out} is a file: give a folder")
+    job = ["score", Path(folder), Path(data), only]
+    if out:
+        Outputs("--out", out, job).check(*FILES)
     device = str(choose_device(device))
     if (folder / "skin.json").is_file():
         scored = partial(of_skin.score, load_model(folder, device, answer or "balanced"))
@@ -61,5 +65,7 @@ def score(
         warn(line)
     results = {"model": folder.resolve().name}
     results |= scored(images, by, only, progress=partial(progress, "Scoring"))
-    write_scores(results, out := claim_folder(out, "score"))
+    out = claim_folder(out, "score")
+    with Outputs("--out", out, job).writing(*FILES):
+        write_scores(results, out)
     return results | {"report": str(out / "scores.html")}

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import torch
 
-from thinwire._base.files import write_file
+from thinwire._base.outputs import check_output, write_output
 from thinwire.bench import LIST, Card, modes_of, run_list, works
 from thinwire.bench.own_model import own_model
 from thinwire.bench.render import bench_html
@@ -39,6 +39,9 @@ def measure_device(
     The arguments are the options of `thinwire bench`; `say` takes the progress. For the command's
     figures, call `keep_freed_memory` first.
     """
+    job = ["bench", device, model, batch, sequence, image, only]
+    check_output("--json", json, job)
+    check_output("--html", html, job)
     found = torch.accelerator.current_accelerator(check_available=True)
     try:
         place = torch.device(device) if device else found or torch.device("cpu")
@@ -65,7 +68,7 @@ def measure_device(
     if own is not None:
         card = replace(card, list_=f"{LIST}, {own.title}", about={**card.about, "model": own.title})
     if json is not None:
-        write_file("--json", json, card.to_json())
+        write_output("--json", json, job, card.to_json())
     if html is not None:
-        write_file("--html", html, bench_html(card))
+        write_output("--html", html, job, bench_html(card))
     return card

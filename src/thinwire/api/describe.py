@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from thinwire._base.files import write_file
+from thinwire._base.outputs import check_output, write_output
 from thinwire.models import ModelTable, describe
 from thinwire.report.table import Table
 from thinwire.units import format_compute, format_size
@@ -32,9 +32,10 @@ def methods_table(methods: Mapping[str, type[Method]]) -> Table:
 
 def describe_model(name: str, toml: Path | None = None, **sizes: Any) -> ModelTable:
     """Count a model's layers with the sizes of `models.describe`, and write them to `toml`."""
+    check_output("--toml", toml, "model")
     model = describe(name, **sizes)
     if toml is not None:
-        write_file("--toml", toml, model.to_toml())
+        write_output("--toml", toml, "model", model.to_toml())
     return model
 
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from thinwire._base.files import write_file
+from thinwire._base.outputs import check_output, write_output
 from thinwire.cluster import cluster_to_toml, load_cluster
 from thinwire.energy import Energy, measured, meter_here
 from thinwire.energy.control import Control, controls_of
@@ -42,9 +42,10 @@ def measure(command: Sequence[str], seconds: float) -> tuple[Energy, int]:
     return window.energy, code
 
 
-def save_energy(energy: Energy, path: Path) -> None:
-    """Write a measurement as JSON."""
-    write_file("--json", path, json.dumps(energy.to_dict(), indent=2) + "\n")
+def save_energy(energy: Energy, path: Path, command: Sequence[str] = ()) -> None:
+    """Write the measurement of a command as JSON."""
+    text = json.dumps(energy.to_dict(), indent=2) + "\n"
+    write_output("--json", path, ["energy measure", *command], text)
 
 
 def dry_run(what: str, count: int) -> tuple[Sequence[Control], list[float]]:
@@ -70,11 +71,13 @@ def sweep(
     from thinwire.energy import sweep as sweeps
     from thinwire.energy.restore import state_file
 
+    job = ["energy sweep", what, *command]
+    check_output("--csv", csv, job)
     controls, meter = controls_of(what, _visible_gpus()), meter_here(_visible_gpus())
     work = (sweeps.requests_of if math.isfinite(request.max_latency) else sweeps.work_of)(command)
     found = sweeps.sweep(controls, work, meter, request, state_file(), say)
     if csv is not None:
-        write_file("--csv", csv, found.curve.to_csv())
+        write_output("--csv", csv, job, found.curve.to_csv())
     return found, controls[0].command.format(found.best.setting)
 
 
@@ -123,6 +126,7 @@ def slack(
     """
     from thinwire.planner.slack import use_slack
 
+    check_output("--out", out, "energy slack")
     found = measured_curves() if curves is None else read_curves(curves)
     work = work or ("V100" if curves is None else "")
     chosen = [curve for name, curve in found.items() if work.lower() in name.lower()]
@@ -140,7 +144,7 @@ def slack(
         if idle <= _least_power(curve):
             used = use_slack(machines, curve, idle, max_slowdown, **job)
             if out is not None:
-                write_file("--out", out, cluster_to_toml(used.cluster))
+                write_output("--out", out, "energy slack", cluster_to_toml(used.cluster))
         results.append((curve, used))
     return results
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from thinwire._base.folders import Stopped, claim_folder
 from thinwire._base.interrupts import handling
+from thinwire._base.outputs import Outputs, check_output, refuse_existing
 from thinwire._base.system.files import lock
 from thinwire.api._scoring import score as score
 from thinwire.cluster import load_cluster
@@ -110,6 +111,7 @@ def serve(
         task: by default the first that the sites have labels for.
         model: fields of `ModelSettings`.
         rounds: fields of `federated.Settings`. The skin app takes only those of `SKIN_OPTIONS`.
+            Without `secure`, a new run of three or more sites takes secure aggregation if it can.
         skin: the settings of the skin app, which then runs instead of the vision app.
         personalize: epochs for which each site then fine-tunes the model, which it keeps to itself.
         personal_lr: their learning rate; by default that of the first round.
@@ -117,7 +119,7 @@ def serve(
         say: takes the progress.
     """
     from thinwire.federated.flower.keys import ServerKeys, read_keys
-    from thinwire.federated.flower.rounds import Coordinator
+    from thinwire.federated.flower.rounds import Coordinator, stored_choice
     from thinwire.federated.flower.sites import Sites
     from thinwire.federated.flower.transport import check_local, superlink
     from thinwire.federated.settings import Settings
@@ -130,6 +132,10 @@ def serve(
         raise InputError(f"--clients {clients}: {keys} has keys for {len(secrets.sites)} sites")
     if keys is None:
         check_local(address)
+    num_sites = len(secrets.sites) if secrets else clients
+    stored = stored_choice(out) if skin is None else None
+    rounds, on_secure = _choose_secure(rounds or {}, stored, num_sites, clients)
+    settings = Settings(**rounds)
     settings.check_clients(clients)
     if skin is not None:
         from thinwire.skin import deployed
@@ -145,7 +151,7 @@ def serve(
             return deployed.serve(sites, skin, out, say, settings, sites.names, classes)
     else:
         coordinator = Coordinator(
-            out, task, model or {}, rounds or {}, clients, personalize, personal_lr, classes
+            out, task, model or {}, rounds, clients, personalize, personal_lr, classes
         )
         app, terms, run = "vision", coordinator.terms, coordinator.run
     terms.summary()  # a budget that can't be met fails now
@@ -155,6 +161,8 @@ def serve(
             f"HOST:{link.address.port} PATH --keys NAME.key" if keys else f"{link.address} PATH"
         )
         say(f"Waiting for {clients} of: thinwire fed client {example}")
+        if on_secure:
+            say(on_secure)
         if terms.secure and clients == 2:
             say("Warning: in a sum of two sites, each can work out the other's values")
         connected = Sites(link, app, say, wait, grace, terms)
@@ -162,6 +170,41 @@ def serve(
         scores = run(connected)
         connected.stop()
     return scores
+
+
+def _choose_secure(
+    rounds: dict[str, Any], stored: dict[str, bool] | None, num_sites: int, clients: int
+) -> tuple[dict[str, Any], str]:
+    """The settings with the choice of secure aggregation, and the line that explains it.
+
+    Args:
+        rounds: the settings that the user has given.
+        stored: the choice of the run that is resumed, if one is.
+        num_sites: the sites that may take part.
+        clients: the sites with which the run begins.
+    """
+    from thinwire.federated.settings import SECURE_FROM, Settings
+
+    others = {key: value for key, value in rounds.items() if key != "secure"}
+    asked = rounds.get("secure")
+    if stored is not None:
+        was_secure = stored.get("secure", False)
+        if asked not in (None, was_secure):
+            return rounds, ""  # the checkpoint refuses this
+        if was_secure:
+            return others | stored, ""
+        why = "the stored run began without it"
+        rounds = others | stored
+    elif asked is not None:
+        why = "" if asked else "--no-secure turns it off"
+    elif num_sites < SECURE_FROM:
+        why = ""
+    elif clients == 1:
+        why = "--clients 1 allows a round of one site"
+    elif not (why := Settings(**others).against_secure()):
+        line = "Secure aggregation is on, so the server sees only sums. --no-secure turns it off"
+        return others | {"secure": True}, line
+    return rounds, f"No secure aggregation: {why}" if why and num_sites >= SECURE_FROM else ""
 
 
 @handling(_SIGN_OFF)
@@ -194,7 +237,7 @@ def join(
     """
     from thinwire._base.devices import choose_device
     from thinwire.federated.flower.keys import SiteKeys, read_keys
-    from thinwire.federated.flower.site import Site
+    from thinwire.federated.flower.site import MODELS, Site
     from thinwire.federated.flower.sites import attend
     from thinwire.federated.flower.transport import SuperNode, check_local
     from thinwire.federated.privacy.gate import Gate
@@ -224,6 +267,9 @@ def join(
     own_name = Path(os.path.abspath(path)).name if path.is_dir() else path.stem
     name = secrets.name if secrets else name or own_name
     folder = out or Path(f"runs/site-{name}")
+    has_served = any((folder / sign).exists() for sign in (".lock", "sent.jsonl"))
+    if not (dry_run or has_served):
+        refuse_existing("--out", folder, MODELS)
 
     def read_by(rules: int) -> ImageSet:
         options = dict(columns or {})
@@ -330,10 +376,10 @@ def read_for_manifest(
 ) -> ImageSet:
     """Write what `read` makes of `path` as a manifest. A refused layout gives one to fill in."""
     from thinwire.vision import ImageSet, image_files
-    from thinwire.vision._manifest_writer import check_new, write_manifest
+    from thinwire.vision._manifest_writer import write_manifest
     from thinwire.vision.images import TO_MANIFEST, LayoutError
 
-    check_new(file)
+    check_output("--manifest", file, None)
     try:
         images = read()
     except LayoutError as error:
@@ -353,7 +399,8 @@ def save_picture(images: ImageSet, summary: dict[str, Any], path: Path) -> None:
     from thinwire.vision.summary import draw_summary
 
     try:
-        draw_summary(images.for_task(summary["task"]), summary, path)
+        with Outputs("--picture", path.parent, "fed data").writing(path.name):
+            draw_summary(images.for_task(summary["task"]), summary, path)
     except OSError as error:
         raise InputError(f"--picture {path}: cannot be written: {error.strerror}") from None
 

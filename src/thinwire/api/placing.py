@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 from rich.text import Text
 
-from thinwire._base.files import write_file
+from thinwire._base.outputs import write_output
 from thinwire.placement import PLACES, Priced, Scenario, Score, carry_out, evaluate, improve
 from thinwire.placement.compare import plot_scores
 from thinwire.report.table import Table
@@ -43,7 +43,7 @@ def place(scenario: Scenario) -> Placement:
 
 def save_plot(scenario: Scenario, scores: list[Score], path: Path) -> None:
     """Write the solvers' costs over the decisions as SVG."""
-    write_file("--plot", path, plot_scores(scenario.name, scores))
+    write_output("--plot", path, "place", plot_scores(scenario.name, scores))
 
 
 def placement_table(scenario: Scenario, places: np.ndarray) -> Table:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from thinwire import planner
-from thinwire._base.files import write_file
+from thinwire._base.outputs import check_output, write_output
 from thinwire._base.system.shell import command_line
 from thinwire.api._arguments import File, cluster_name, method_specs, parse_methods
 from thinwire.api.results import PlanResult
@@ -326,7 +326,7 @@ class Planning:
 
     def save_plot(self, path: Path, found: Plan, pilot: Pilot | None = None) -> None:
         """Write `picture` to a file."""
-        write_file("--plot", path, self.picture(found, pilot))
+        write_output("--plot", path, "plan", self.picture(found, pilot))
 
     def write(self, found: Plan, path: Path) -> tuple[str, list[str]]:
         """Write the advice as a settings file, and beside it the cluster unless the named one will
@@ -337,7 +337,7 @@ class Planning:
         beside, nodes = check_new(path), row.nodes or range(self.cluster.size)
         if not cluster or row.nodes not in ((), (0,)):  # one process is a cluster's first node
             cluster = str(beside)
-            write_file("--write", beside, cluster_to_toml(self.cluster.select(nodes)))
+            write_output("--write", beside, None, cluster_to_toml(self.cluster.select(nodes)))
         words = ["thinwire", "run", cluster, "--processes", str(len(nodes))]
         words += ["--method", row.program, "--config", str(path)]
         words += [word for key in q.given("task", "data") for word in (f"--{key}", getattr(q, key))]
@@ -346,7 +346,7 @@ class Planning:
         if row.settings:
             lines += ["", f"[{json.dumps(row.program) if ':' in row.program else row.program}]"]
             lines += [f"{key} = {json.dumps(value)}" for key, value in row.settings.items()]
-        write_file("--write", path, "\n".join(lines) + "\n")
+        write_output("--write", path, None, "\n".join(lines) + "\n")
         other = (
             f"It trains the task {q.task or 'digits'} with that task's own model, not "
             f"{q.model or 'the one planned for'}: bring yours with --task module:Class."
@@ -357,12 +357,9 @@ class Planning:
 
 def check_new(path: Path) -> Path:
     """The cluster file beside a settings file; raises `InputError` unless both are new."""
-    if not path.name or not path.parent.is_dir():
-        raise InputError(f"--write {path}: must be a file in a folder that exists")
+    check_output("--write", path, None)
     beside = path.with_name(f"{path.stem}.cluster.toml")
-    for each in (path, beside):
-        if each.exists():
-            raise InputError(f"--write {each}: already exists; give another name")
+    check_output("--write", beside, None)
     return beside
 
 
@@ -389,7 +386,7 @@ def save_scale_plot(path: Path, title: str, results: Sequence[Scaled]) -> None:
     lines: dict[str, dict[int, float]] = {}
     for each in results:
         lines.setdefault(each.method, {})[each.size] = each.efficiency
-    write_file("--plot", path, scale_svg(title, lines))
+    write_output("--plot", path, "plan", scale_svg(title, lines))
 
 
 def coded(q: Question, widths: str, pauses: str) -> tuple[str, list[str], CodingPlan]:

@@ -8,7 +8,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from thinwire._base.files import write_file
+from thinwire._base.outputs import check_output, write_output
 from thinwire.cluster import Cluster, load_cluster
 from thinwire.errors import InputError
 from thinwire.report.table import Table
@@ -53,6 +53,9 @@ def reproduce(
     from thinwire.reproduce import load_reproduction, picture_page, picture_svg, with_data
     from thinwire.reproduce._progress import showing_progress
 
+    job = ["reproduce", name, data]
+    check_output("--json", json_, job)
+    check_output("--plot", plot, job, ".svg", ".html")
     reproduction = load_reproduction(name)
     reproduction = reproduction if data is None else with_data(reproduction, data)
     duration = "up to two minutes" if data is None else "training on images can take 20 minutes"
@@ -61,10 +64,10 @@ def reproduce(
         result = reproduction.run()
     if json_ is not None:
         text = json.dumps(result.to_dict(), indent=2, ensure_ascii=False)
-        write_file("--json", json_, text + "\n")
+        write_output("--json", json_, job, text + "\n")
     if plot is not None:
         draw = picture_svg if plot.suffix == ".svg" else picture_page
-        write_file("--plot", plot, draw(result))
+        write_output("--plot", plot, job, draw(result))
     return result
 
 
@@ -90,10 +93,11 @@ def topologies(
     """The figures and matrices of each gossip graph, or of `only` one; also written as JSON."""
     from thinwire.gossip.graphs import TOPOLOGIES, describe_topology
 
+    check_output("--json", json_, "topology")
     rows = [describe_topology(name, size, cluster) for name in ([only] if only else TOPOLOGIES)]
     if json_ is not None:
         found = {"schema": 1, "workers": size, "topologies": rows}
-        write_file("--json", json_, json.dumps(found) + "\n")
+        write_output("--json", json_, "topology", json.dumps(found) + "\n")
     return rows
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from rich.console import Console, RenderableType
 
-from thinwire._base.files import check_file, write_file
+from thinwire._base.outputs import check_output, write_output
 from thinwire._base.tables import cell_text
 from thinwire.extras import needs
 from thinwire.report import render
@@ -37,8 +37,8 @@ class Figure:
 
     def save(self, path: str | os.PathLike[str]) -> None:
         """Write it to a file whose name ends in .svg."""
-        check_file("save", Path(path), ".svg")
-        write_file("save", Path(path), self.svg)
+        check_output("save", Path(path), "figure", ".svg")
+        write_output("save", Path(path), "figure", self.svg)
 
     def __repr__(self) -> str:
         return "<Figure: .save('name.svg') writes it>"

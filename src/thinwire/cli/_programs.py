@@ -9,6 +9,7 @@ import click
 import typer
 from typer.core import TyperCommand
 
+from thinwire._base.folders import check_run_folder
 from thinwire.errors import InputError
 from thinwire.wire._invitations.address import DEFAULT_PORT, parse_outer
 
@@ -78,6 +79,12 @@ class RunCommand(TyperCommand):
             if cure := _OF_TORCHRUN.get(error.option_name.replace("_", "-").removeprefix("--")):
                 raise InputError(f"{error.option_name} is torchrun's. {cure}") from None
             raise
+
+    def invoke(self, ctx: click.Context) -> object:
+        """These verbs write their report only at the end, so its folder is checked here."""
+        if out := ctx.params.get("out"):
+            check_run_folder(Path(out), self.name or "")
+        return super().invoke(ctx)
 
     def _program_at(self, ctx: click.Context, args: list[str]) -> int | None:
         """The place of the first word after the options, if it begins a program."""

@@ -7,7 +7,6 @@ from typing import Annotated
 
 import typer
 
-from thinwire._base.files import check_file
 from thinwire._base.printing import page
 from thinwire.cli._streams import say
 from thinwire.errors import InputError
@@ -125,8 +124,6 @@ def bench(
         if any((*given, html, json_, modes != "eager")):
             raise InputError("the options of bench have no effect on bench compare: remove them")
         return
-    check_file("--json", json_)
-    check_file("--html", html)
     from thinwire._base.allocator import keep_freed_memory
     from thinwire.api.bench import measure_device
     from thinwire.bench.render import card_report

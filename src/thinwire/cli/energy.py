@@ -12,6 +12,7 @@ import typer
 
 from thinwire._base.files import check_file
 from thinwire._base.numbers import read_number
+from thinwire._base.outputs import check_output
 from thinwire._base.printing import page
 from thinwire._base.system.shell import command_line
 from thinwire.cli._streams import say
@@ -89,14 +90,14 @@ def measure(
 
     The exit code is the command's. Without a command it is 0, or 1 if nothing could be measured.
     """
-    check_file("--json", json_)
+    check_output("--json", json_, ["energy measure", *(command or [])])
     from thinwire.api import energy
 
     found, code = energy.measure(command or [], seconds)
     for text in (found, *found.notes):
         print(text, file=sys.stderr if command else sys.stdout)
     if json_ is not None:
-        energy.save_energy(found, json_)
+        energy.save_energy(found, json_, command or [])
     return code if command else int(found.joules is None)
 
 
@@ -268,7 +269,6 @@ def slack(
     clock for each machine, and simulates a step with and without them. Only the GPUs' energy is
     counted.
     """
-    check_file("--out", out)
     from thinwire.api import energy
 
     watts, job = parse_power(idle), {"model": model, "batch": batch, "method": method}

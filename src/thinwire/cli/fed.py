@@ -17,8 +17,8 @@ import typer
 from rich.console import Console
 from rich.text import Text
 
-from thinwire._base.files import check_file
 from thinwire._base.folders import Stopped
+from thinwire._base.outputs import check_output
 from thinwire._base.printing import page, printable, progress
 from thinwire._base.system.shell import quote
 from thinwire.cli._scoring import Answer, score
@@ -81,7 +81,11 @@ _OPTIONS: dict[str, dict[str, tuple[type, str]]] = {
         "seed": (int, "This seeds the split, the model and the batches. The default is 0."),
     },
     "Privacy (docs/guides/privacy.md)": {
-        "secure": (bool, "Use secure aggregation: the server sees only the sum of the updates."),
+        "secure": (
+            bool,
+            "Use secure aggregation: the server sees only the sum of the updates. This is the "
+            "default of `fed server` for three or more sites.",
+        ),
         "epsilon": (
             float,
             "Give each patient this budget of differential privacy, such as 3. The run then "
@@ -249,8 +253,8 @@ def data(
 
     Example: `thinwire fed data photos --split dirichlet:0.5 --clients 8 --picture photos.png`
     """
-    check_file("--picture", picture, ".png", ".jpg")
-    check_file("--manifest", manifest, ".csv", ".xlsx")
+    check_output("--picture", picture, "fed data", ".png", ".jpg")
+    check_output("--manifest", manifest, None, ".csv", ".xlsx")
     from thinwire.api import fed
     from thinwire.vision.splits import column_of
     from thinwire.vision.summary import summarize
@@ -353,7 +357,10 @@ def train(
     device: Annotated[str, typer.Option(help=_DEVICE)] = "auto",
     out: Annotated[
         Path | None,
-        typer.Option(help="Write report and model to this folder. A run in it is resumed."),
+        typer.Option(
+            help="Write report and model to this folder, and test images to FOLDER-private.html. "
+            "A run in it is resumed."
+        ),
     ] = None,
     label: LabelColumn = None,
     image: ImageColumn = None,
@@ -407,9 +414,6 @@ def train(
         raise
     render(folder, console=page())
     _print_model(folder)
-    if path:
-        pictures = " and the pictures in predictions" * (folder / "predictions").exists()
-        print(f"Before you share the folder, remove report.html{pictures}")
     if rounds.get("personalize"):
         print(f"Each client's own model is a folder in {folder / 'personalized'}")
 
@@ -512,9 +516,9 @@ def server(
 ) -> None:
     """Coordinate a real federated run over Flower. The server needs no images.
 
-    First make the keys: `thinwire fed server --new-keys keys --sites north,south`
+    First make the keys: `thinwire fed server --new-keys keys --sites north,south,east`
 
-    Then start it: `thinwire fed server --listen 0.0.0.0 --keys keys/server.key --up topk:0.01`
+    Then start it: `thinwire fed server --listen 0.0.0.0 --keys keys/server.key`
     """
     if new_keys or sites:
         return _write_keys(new_keys, sites, alone=not (keys or model or rounds or task or clients))
@@ -686,7 +690,9 @@ def predict(
     masks: Annotated[
         Path | None,
         typer.Option(
-            metavar="FOLDER", help="Write a segmenter's masks to this folder, as class numbers."
+            metavar="FOLDER",
+            help="Write a segmenter's masks to this folder, as class numbers. Masks from elsewhere "
+            "are never replaced.",
         ),
     ] = None,
     confidence: Annotated[

@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from thinwire._base.files import check_file
+from thinwire._base.outputs import check_output
 from thinwire.cli.everyday import DataOption, TaskOption
 from thinwire.errors import InputError
 
@@ -76,7 +76,7 @@ def doctor(
     """
     if model and task != "digits":
         raise InputError("--task has no effect with --model, which is timed instead")
-    check_file("--json", json_)
+    check_output("--json", json_, "doctor")
     from thinwire.api._doctor.command import examine_machines, examine_share
     from thinwire.api.machines import run_in_processes
     from thinwire.measure.doctor import Request

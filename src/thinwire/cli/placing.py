@@ -9,7 +9,7 @@ import typer
 from rich.console import Console
 from rich.text import Text
 
-from thinwire._base.files import check_file
+from thinwire._base.outputs import check_output
 from thinwire._base.printing import page
 from thinwire.errors import InputError
 from thinwire.units import format_energy
@@ -63,7 +63,7 @@ def place(
     The cost is the energy in joules, plus the scenario's delay_price for each second that a device
     waits. For each placement, the radio's bandwidth is divided among the devices at the least cost.
     """
-    check_file("--plot", plot, ".svg")
+    check_output("--plot", plot, "place", ".svg")
     if decisions == 0 and (plot is not None or solvers):
         option = "--plot" if plot is not None else "--solvers"
         raise InputError(f"{option} has no effect with --decisions 0: nothing is compared")

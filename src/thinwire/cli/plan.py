@@ -13,7 +13,7 @@ import typer
 from rich.console import Console, Group, RenderableType
 from rich.text import Text
 
-from thinwire._base.files import check_file
+from thinwire._base.outputs import check_output
 from thinwire._base.printing import NARROW, page
 from thinwire._base.system.shell import command_line
 from thinwire.errors import InputError
@@ -205,7 +205,7 @@ def plan(
     options = dict(locals())
     _refuse_script(where or model)
     _refuse_unused(options)
-    check_file("--plot", plot, ".svg")
+    check_output("--plot", plot, "plan", ".svg")
     if pilot:
         from thinwire._base.forks import start_server
 

@@ -8,7 +8,6 @@ from typing import Annotated
 import typer
 from rich.text import Text
 
-from thinwire._base.files import check_file
 from thinwire._base.printing import page, progress
 from thinwire.errors import InputError
 
@@ -130,8 +129,6 @@ def reproduce(
     if not name:
         names = ", ".join(reproducing.REPRODUCTIONS)
         raise InputError(f"name a result to reproduce. Give one of: {names}")
-    check_file("--json", json_)
-    check_file("--plot", plot, ".svg", ".html")
     result = research.reproduce(name, data, json_, plot, progress())
     console.print(reproducing.report(result))
     return result.exit_code
@@ -158,7 +155,6 @@ def topology(
 
     thinwire topology 8 --matrix torus
     """
-    check_file("--json", json_)
     from thinwire.api import research
 
     size, described = research.workers_of(cluster)

@@ -71,7 +71,12 @@ def train(
         ),
     ],
     out: Annotated[
-        Path, typer.Option(metavar="FOLDER", help="Write the model and its report to this folder.")
+        Path,
+        typer.Option(
+            metavar="FOLDER",
+            help="Write the model and its report to this folder, and the report with names and "
+            "test images to FOLDER-private.html.",
+        ),
     ],
     ensemble: Annotated[
         str | None,
@@ -243,6 +248,8 @@ def train(
             else:
                 printing.page().print(part)
         print(printing.printable(f"{headline(results)}\nReport: {out / 'report.html'}"))
+        if "private_report" in results:
+            print(printing.printable(results["private_report"]))
         print(f"Try it: thinwire skin page {quote(str(out))}\n{NOTICE}")
 
 

@@ -13,6 +13,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from thinwire._base.files import write_whole
+from thinwire._base.outputs import Outputs
 from thinwire._base.system.names import unstorable
 from thinwire.errors import InputError
 from thinwire.report.record import Scores
@@ -69,21 +70,13 @@ def new_folders(folder: Path, clients: Iterable[str]) -> dict[str, Path]:
     return {client: folder / FOLDER / name for client, name in names.items()}
 
 
-def remove_earlier(folder: Path) -> bool:
-    """Remove what an earlier global model left in a run's or site's folder; True if it left any."""
-    top, found = folder / FOLDER, False
-    for own in (*top.glob("*/"), top):
-        with contextlib.suppress(OSError, ValueError, TypeError):
-            if "thinwire_format" in json.loads((own / "config.json").read_bytes()):
-                found = True
-                for name in ("config.json", "model.safetensors", "model.py"):
-                    (own / name).unlink(missing_ok=True)
-                own.rmdir()
-    if found:
-        with contextlib.suppress(OSError):
-            (top / _INDEX).unlink(missing_ok=True)
-            top.rmdir()
-    return found
+def remove_earlier(folder: Path, outputs: Outputs) -> None:
+    """Remove the job's own personalized models, of which a new set may lack some."""
+    for file in outputs.own(FOLDER):
+        if Path(file).name in ("config.json", "model.safetensors", "model.py", _INDEX):
+            (folder / file).unlink()
+            with contextlib.suppress(OSError):
+                (folder / file).parent.rmdir()
 
 
 class PooledScores:

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from PIL import Image
 
+from thinwire._base.outputs import Outputs
 from thinwire.errors import InputError
 from thinwire.federated._saved_rules import answering_of
 from thinwire.vision import image_files
@@ -55,8 +56,9 @@ def predict(
             raise InputError(
                 f"{option} is for {' and '.join(needed)}, and {folder} holds a model for {kind}"
             )
-    least, names = MIN_CONFIDENCE if confidence is None else confidence, set[str]()
-    for file in files:
+    least = MIN_CONFIDENCE if confidence is None else confidence
+    targets = _mask_targets(masks, _model_folder(folder), files) if masks else []
+    for number, file in enumerate(files):
         try:
             (found,) = task.predict([file])
         except ImageError as error:
@@ -72,17 +74,23 @@ def predict(
             del result["label"]
             result["findings"] = [name for name, p in result["probabilities"].items() if p >= least]
         if masks and found.mask is not None:
-            name = Path(file).stem
-            names.add(name := f"{name}-{len(names)}" if name in names else name)
-            result["mask"] = str(_save(Image.fromarray(found.mask.numpy()), masks, name, files))
+            name, outputs = targets[number]
+            try:
+                with outputs.writing(name):
+                    Image.fromarray(found.mask.numpy()).save(masks / name)
+            except OSError as error:
+                raise InputError(f"--masks {masks}: cannot be written: {error.strerror}") from None
+            result["mask"] = str(masks / name)
         yield result
 
 
 def load_task(folder: Path, device: str, frozen: bool | None = None) -> VisionTask:
     """The model in a run's folder, or in its own. Only a frozen one caches features."""
-    return VisionTask.load(
-        folder / "model" if (folder / "model").is_dir() else folder, device, frozen
-    )
+    return VisionTask.load(_model_folder(folder), device, frozen)
+
+
+def _model_folder(folder: Path) -> Path:
+    return folder / "model" if (folder / "model").is_dir() else folder
 
 
 def _plain(found: Prediction, classes: Sequence[str], least: float) -> dict[str, Any]:
@@ -100,15 +108,17 @@ def _plain(found: Prediction, classes: Sequence[str], least: float) -> dict[str,
     return {"boxes": [box for box in boxes if box["confidence"] >= least]}
 
 
-def _save(mask: Image.Image, folder: Path, name: str, inputs: Sequence[Any]) -> Path:
-    path = folder / f"{name}.png"
-    if path.exists() and any(
-        path.samefile(file) for file in inputs if Path(file).name == path.name
-    ):
-        raise InputError(f"--masks {folder}: {path} is one of the images; give another folder")
-    try:
-        folder.mkdir(parents=True, exist_ok=True)
-        mask.save(path)
-    except OSError as error:
-        raise InputError(f"--masks {folder}: cannot be written: {error.strerror}") from None
-    return path
+def _mask_targets(masks: Path, model: Path, files: Sequence[Any]) -> list[tuple[str, Outputs]]:
+    """The name of each image's mask. All are checked before the first is written."""
+    all_outputs = Outputs("--masks", masks, None)
+    targets, taken = [], set[str]()
+    for number, file in enumerate(map(Path, files)):
+        stem = file.stem
+        while stem.casefold() in taken:  # some file systems ignore the case
+            stem = f"{stem}-{number}"
+        taken.add(stem.casefold())
+        # Each image is a job, so more images may follow, but none with the same name.
+        outputs = all_outputs.of_job(["fed predict", model, file])
+        outputs.check(f"{stem}.png")
+        targets.append((f"{stem}.png", outputs))
+    return targets

@@ -23,7 +23,12 @@ _CHOICES = {
 
 _WITH_EPSILON = ("rounds", "deadline", "seed", "min_sites", "secure", "epsilon", "delta", "balance")
 _ASTW = ("astw_loop", "astw_deep", "astw_shallow", "astw_fade")
+_NEED_EACH_UPDATE = ("up", "buffer", "astw")
 _RECIPE = ("epochs", "batch", "optimizer", "lr", "momentum", "weight_decay", "decay", "clip")
+
+SECURE_FROM = 3
+"""Real sites from which a new run takes secure aggregation. Of two, each could work out the other's
+values from the sum."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -155,7 +160,7 @@ class Settings:
             check_with_epsilon(name for name in changed if name not in _RECIPE)
         elif "delta" in changed:
             raise InputError("delta has no effect without epsilon")
-        for name in ("up", "buffer", "astw"):
+        for name in _NEED_EACH_UPDATE:
             if self.secure and name in changed:
                 raise InputError(
                     f"{name} = {getattr(self, name)} needs each site's own update, and with secure "
@@ -165,6 +170,20 @@ class Settings:
             raise InputError("min_sites = 1: secure aggregation needs at least 2 sites")
         if 0 < self.per_round < max(self.min_sites, 1 + self.secure):
             raise InputError(f"per_round = {self.per_round} is below min_sites, or 2 with secure")
+
+    def against_secure(self) -> str:
+        """The option that keeps a run from taking secure aggregation unasked, and why; or ""."""
+        for name in _NEED_EACH_UPDATE:
+            if getattr(self, name) != getattr(Settings, name):
+                return f"--{name} needs each site's own update"
+        if self.min_sites == 1:
+            return "--min-sites 1 allows a round of one site"
+        if 0 < self.per_round < SECURE_FROM:
+            return f"--per-round {self.per_round} leaves too few sites in a sum"
+        if self.epsilon is not None:
+            # Sharing the noise is a choice: it weakens ε against another site, and needs all sites.
+            return "with --epsilon each site adds all the noise itself. With --secure they share it"
+        return ""
 
     def fewest(self, num_clients: int) -> int:
         """The clients that a round needs. Where they share the noise, that is all by default."""

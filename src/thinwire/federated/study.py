@@ -21,6 +21,7 @@ import numpy as np
 import torch
 from PIL import Image
 
+from thinwire._base.outputs import Outputs, refuse_existing
 from thinwire.cluster import Cluster, cluster_to_toml
 from thinwire.errors import InputError, ThinwireError
 from thinwire.federated import attendance, client_models, summed
@@ -45,8 +46,8 @@ from thinwire.federated.server import Round
 from thinwire.federated.settings import Settings
 from thinwire.federated.simulation import Result, alone, central, simulate
 from thinwire.federated.store import Store
+from thinwire.report import private_page
 from thinwire.report.heading import header
-from thinwire.report.private_notes import write_private_notes
 from thinwire.report.record import Clients, Header, Run, Scores
 from thinwire.report.recorder import Recorder
 from thinwire.report.scores import uneven
@@ -62,7 +63,7 @@ from thinwire.vision.assessment import (
     parts_of,
     with_constant_from,
 )
-from thinwire.vision.examples import write_examples
+from thinwire.vision.examples import draw_examples
 from thinwire.vision.holdout import SCORES_TOO_HIGH, compare_classes, compare_copies, hold_out
 from thinwire.vision.images import OWN_EXTREMES, RULES
 from thinwire.vision.readers.account import SPLIT_NOT_READ
@@ -156,6 +157,7 @@ def train_images(
         cluster: see `simulate`.
         device: where all clients compute.
         out: the folder for record, model and checkpoints; a run that is there is resumed.
+            Test images and the notes that name files go to `OUT-private.html` beside it.
         eval_every: rounds between evaluations; by default there are ten.
         personalize: epochs for which each client then fine-tunes the global model; see
             `Personalization`. The models are saved in the folder `personalized` of `out`.
@@ -176,6 +178,7 @@ def train_images(
     stored = _stored_run(folder)
     if private and folder:  # 0.4.0 has kept its baselines in `checkpoints`
         sharing.refuse_other_weights(folder, ["model", "checkpoints"] * (stored is not None))
+    outputs = _checked_outputs(folder) if folder else None
     if data is None and columns:
         option = next(iter(columns)).replace("_", "-")
         raise InputError(f"--{option} has no effect on the digits: give PATH")
@@ -221,12 +224,19 @@ def train_images(
         options = {"cluster": cluster, "eval_every": eval_every, "about": about}
         runs = _Runs(job, images, tests, workload, settings, log, options)
         federated = runs.federate(notes, warnings)
-        if folder:
-            shifts = log.shifts_of(federated)
-            _export(vision, federated, images.test, folder, shifts, with_pictures=not private)
-            if client_models.remove_earlier(folder) and not personalization:
-                warn("The personalized models of the earlier run in this folder are removed.")
-        personal = runs.personalize(federated, personalization) if personalization else None
+        if folder and outputs:
+            with outputs.writing("model"):
+                _export(vision, federated, images.test, folder, log.shifts_of(federated))
+            shown = {} if private else draw_examples(vision, images.test)
+            _write_private_page(folder, log.private_notes, shown, warn)
+            if personalization:
+                client_models.remove_earlier(folder, outputs)
+            elif earlier := outputs.set_aside(client_models.FOLDER):
+                warn(f"The earlier personalized models are now in {earlier}.")
+        personal = None
+        if personalization:
+            with outputs.writing(client_models.FOLDER) if outputs else contextlib.nullcontext():
+                personal = runs.personalize(federated, personalization)
         pooled = runs.train_centrally() if "central" in baselines else None
         singles = runs.train_each_alone() if "alone" in baselines else {}
         if personal:
@@ -552,7 +562,7 @@ def _within_budget(
 
 
 def _warnings_on_folder(folder: Path, images: ImageSet, *, private: bool) -> list[str]:
-    """What keeps the written folder from being safe to share, beside its report."""
+    """What keeps the written folder from being safe to share."""
     warnings = sharing.warnings_on_names(folder, images)
     if private and (weights := sharing.weights_in(folder, _COVERED)):
         warnings.append(
@@ -632,13 +642,21 @@ def _checksum(task: str, *sets: ImageSet) -> int:
     return found
 
 
+def _checked_outputs(folder: Path) -> Outputs:
+    """The checkpoint decides later whether a run in the folder is the same job."""
+    resumed = (folder / "checkpoints" / "federated").is_dir()
+    if not resumed:
+        names = ["record.jsonl", "report.html", "model", client_models.FOLDER]
+        refuse_existing("--out", folder, names)
+    outputs = Outputs("--out", folder, "fed train", resumed=resumed)
+    outputs.check("model", client_models.FOLDER)
+    private_page.check_private_page(folder)
+    return outputs
+
+
 def _open_record(folder: Path) -> Recorder:
-    own = folder / "checkpoints" / "federated"
-    for name in () if own.is_dir() else ("record.jsonl", "model", "predictions", "personalized"):
-        if (folder / name).exists():
-            raise InputError(f"{folder / name} belongs to another run; give another folder")
     recorder = Recorder(folder)
-    own.mkdir(parents=True, exist_ok=True)
+    (folder / "checkpoints" / "federated").mkdir(parents=True, exist_ok=True)
     return recorder
 
 
@@ -673,19 +691,21 @@ def _test_parts(
 
 
 def _export(
-    vision: VisionTask,
-    result: Result,
-    test: ImageSet,
-    folder: Path,
-    shifts: Shifts,
-    *,
-    with_pictures: bool,
+    vision: VisionTask, result: Result, test: ImageSet, folder: Path, shifts: Shifts
 ) -> None:
     vision.save(folder / "model", test.category_ids, shifts)
     if result.local:
         torch.save(result.local, folder / "model" / "local_layers.pt")
-    if with_pictures:
-        write_examples(vision, test, folder / "predictions")
+
+
+def _write_private_page(
+    folder: Path, notes: Sequence[str], shown: Mapping[str, Any], say: Callable[[str], None]
+) -> None:
+    if moved := private_page.move_private_files(folder):
+        say(moved)
+    if notes or shown.get("examples"):
+        page = private_page.federated_page(notes, {"examples": [], **shown})
+        say(private_page.write_private_page(folder, page))
 
 
 def _known(scores: Mapping[str, float | None]) -> dict[str, float]:
@@ -725,7 +745,7 @@ class _Log:
         self.recorder: Recorder | None = None
         self.header: Header | None = None
         self.shifts: Shifts = {}
-        self.names, self._private_notes = Names(()), list[str]()
+        self.names, self.private_notes = Names(()), list[str]()
 
     def shifts_of(self, result: Result) -> Shifts:
         """A model within a budget must not show the exact class counts."""
@@ -734,12 +754,12 @@ class _Log:
         return self.shifts
 
     def without_names(self, table: Clients) -> Clients:
-        """The table for the record. Its notes are kept whole for the page."""
+        """The table for the record. Its notes are kept whole for the private page."""
         notes, warnings = (
             [cut for note in own if (cut := self.names.cut(note)) != "…"]
             for own in (table.notes, table.warnings)
         )
-        self._private_notes = table.notes if notes != table.notes else []
+        self.private_notes = table.notes if notes != table.notes else []
         return msgspec.structs.replace(table, notes=notes, warnings=warnings)
 
     def writer_of(self, label: str) -> RunWriter:
@@ -772,8 +792,6 @@ class _Log:
             os.truncate(self.recorder.path, 0)
             self.recorder.write(self.header)
             self.header = None
-            if self._private_notes:
-                write_private_notes(Path(self.recorder.path).parent, self._private_notes)
         while self._first:
             writer.write(self._first.pop(0))
         self._seen += closed.seen

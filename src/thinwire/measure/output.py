@@ -9,7 +9,7 @@ import msgspec
 from rich.console import Console
 from rich.text import Text
 
-from thinwire._base.files import write_file
+from thinwire._base.outputs import write_output
 from thinwire.report.table import Table
 
 _MAX_PAIRS = 28
@@ -45,6 +45,11 @@ def or_none(formatter: Callable[[float], str], value: float) -> str:
 
 
 def save_json(result: msgspec.Struct, path: Path, **more: object) -> None:
-    """Write the file of `--json`."""
+    """Write the file of `doctor --json`."""
+    write_output("--json", path, "doctor", json_text(result, **more))
+
+
+def json_text(result: msgspec.Struct, **more: object) -> str:
+    """A result with further keys, as indented JSON."""
     data = msgspec.json.encode(msgspec.to_builtins(result, str_keys=True) | more)
-    write_file("--json", path, msgspec.json.format(data, indent=2).decode() + "\n")
+    return msgspec.json.format(data, indent=2).decode() + "\n"

@@ -10,10 +10,11 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 from thinwire._base.files import check_file, write_file
 from thinwire._base.interrupts import interrupted_once
+from thinwire._base.outputs import check_output
 from thinwire._base.printing import page, progress
 from thinwire.errors import InputError, ThinwireError
 from thinwire.measure.fit import Fitted, cautions, commented, fit
-from thinwire.measure.output import or_none, print_line, print_pairs, print_rows, save_json
+from thinwire.measure.output import json_text, or_none, print_line, print_pairs, print_rows
 from thinwire.measure.request import Request
 from thinwire.measure.results import Survey, Wire
 from thinwire.measure.survey import Watcher, survey
@@ -39,8 +40,10 @@ def refusal_of(files: Files, force: bool) -> str:
             check_file(option, path)
         except InputError as error:
             return str(error)
-        if path and path.exists() and not force:
-            return f"{option} {path}: already exists; choose another name, or add --force"
+        try:
+            check_output(option, None if force else path, None)
+        except InputError as error:
+            return f"{error}, or add --force"
     return ""
 
 
@@ -96,7 +99,7 @@ class _Saver(Watcher):
     def keep(self, found: Survey) -> None:
         files = self._files
         if files.json is not None:
-            save_json(found, files.json)
+            write_file("--json", files.json, json_text(found))
         try:
             fitted = fit(found, files.name)
         except ThinwireError:  # no machine has been measured yet

@@ -22,6 +22,8 @@ _BY_CLASS = {
 _PRINTED_CLASSES = 12
 _GROUPS_BESIDE = 8
 
+FILES = ("scores.json", "scores.html")
+
 
 def sections(results: Mapping[str, Any], *, page: bool) -> Iterator[tuple[str, str, Table]]:
     """Each table with its title and a sentence. The page has more than a terminal."""
@@ -72,7 +74,6 @@ def write_scores(results: Mapping[str, Any], out: Path) -> None:
     facts = {key: results[key] for key in ("model", "data", "task", "images")}
     page = fill("scored.html", r=results, facts=facts, sections=sections(results, page=True))
     try:
-        out.mkdir(parents=True, exist_ok=True)
         write_whole(out / "scores.json", json.dumps(results, indent=2).encode())
         write_whole(out / "scores.html", page.encode(errors="replace"))
     except OSError as error:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import statistics
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
@@ -17,7 +16,6 @@ from thinwire.report import svg
 from thinwire.report.charts import Axis, Chart, chart_pair, percent
 from thinwire.report.curves import Curve
 from thinwire.report.html import record_page
-from thinwire.report.private_notes import read_private_notes
 from thinwire.report.reader import Record, RunRecord
 from thinwire.report.record import Clients, Scores
 from thinwire.report.scores import (
@@ -203,19 +201,6 @@ class FederatedReport:
             table.add_row(true, *(Cell(str(n), shade=n / (totals[true] or 1)) for n in row))
         return table
 
-    def _examples(self) -> dict[str, Any]:
-        """What the folder `predictions` holds, with each picture's bytes in place of its name."""
-        folder = self.record.folder / "predictions"
-        files = {path.name: path for path in sorted(folder.glob("[0-9][0-9]*.jpg"))}
-        try:
-            found: dict[str, Any] = json.loads((folder / "examples.json").read_bytes())
-        except (OSError, ValueError):  # early runs drew their captions into the pictures
-            found = {"examples": [{"pictures": [name]} for name in files]}
-        shown = [each for each in found["examples"] if set(each["pictures"]) <= files.keys()]
-        for each in shown:
-            each["pictures"] = [files[name].read_bytes() for name in each["pictures"]]
-        return found | {"examples": shown}
-
     def _notes(self) -> list[str]:
         return [f"{r.start.label}: {note.text}" for r in self.record.runs for note in r.notes]
 
@@ -261,7 +246,7 @@ class FederatedReport:
         return table
 
     def html(self) -> str:
-        """The page; it embeds the pictures in the run's folder `predictions`."""
+        """The page. It has no pictures, and no names of files or patients."""
         headline, context = self._sentences()
         central = {run.start.label: svg.swatch(0) for run in self._finished("central")}
         return record_page(
@@ -284,6 +269,4 @@ class FederatedReport:
             panels=dict(self._charts()),
             swatches={self.clients.run: svg.swatch(4)} | central,
             alone=len(self._finished("alone")),
-            shown=self._examples(),
-            private_notes=read_private_notes(self.record.folder),
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 from collections.abc import Sequence
@@ -12,6 +13,7 @@ from rich.console import Console
 from rich.text import Text
 
 from thinwire._base.files import write_whole
+from thinwire._base.outputs import Outputs
 from thinwire._base.printing import page
 from thinwire.errors import InputError
 from thinwire.report._several import merged
@@ -20,6 +22,7 @@ from thinwire.report.compare import Comparison, compare
 from thinwire.report.federated import FederatedReport
 from thinwire.report.html import report_html
 from thinwire.report.predicted import predicted_table
+from thinwire.report.private_page import move_private_files
 from thinwire.report.profiles import profile_tables
 from thinwire.report.reader import Record, read_record
 from thinwire.report.sample import print_samples
@@ -28,6 +31,10 @@ from thinwire.report.table import plain
 from thinwire.report.timeline import write_trace
 from thinwire.report.verdict import remarks, verdict
 from thinwire.report.workers import workers_tables
+
+_TRACE = "trace.json.gz"
+_HEAD = 4096
+"""Bytes in which a page has its title, and a table its heading."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,7 +63,8 @@ def render(
     """Read a run folder, print verdict and table, and write the report beside the record.
 
     Writes `report.html`, `summary.json`, `summary.csv`, `curves.csv` and, where spans were
-    recorded, `trace.json.gz`. Each file is replaced as a whole or not at all.
+    recorded, `trace.json.gz`. Each file is replaced as a whole or not at all. A file of such a
+    name that no report has written, such as a script's own `summary.json`, is left as it is.
 
     Args:
         folder: the run folder.
@@ -77,6 +85,8 @@ def render(
     if clients := record.runs[0].clients:
         if target is not None or phases:
             raise InputError("target and phases have no effect on the report of a federated run")
+        if moved := move_private_files(record.folder):
+            console.print(Text(plain(moved, console)), soft_wrap=True)
         report = FederatedReport(record, clients)
         report.print(console)
         sentence, summary = report.verdict(), json.dumps(report.summary(), indent=2)
@@ -89,7 +99,7 @@ def render(
             "summary.json": summary_json(record, comparison),
             "summary.csv": summary_csv(comparison),
         }
-    files = _write_all(record, texts | {"curves.csv": curves_csv(record)})
+    files = _write_all(record, texts | {"curves.csv": curves_csv(record)}, console)
     console.print(
         plain(f"Report: {files[0]}", console), highlight=False, markup=False, soft_wrap=True
     )
@@ -139,16 +149,33 @@ def _caption(comparison: Comparison) -> str:
     )
 
 
-def _write_all(record: Record, texts: dict[str, str]) -> list[Path]:
+def _has_report(folder: Path, curves: str) -> bool:
+    """Whether a report was made here. Users are free to delete its page."""
+    heading = curves.partition("\n")[0].strip()
+    for name, sign in (("report.html", "<title>thinwire"), ("curves.csv", heading)):
+        with contextlib.suppress(OSError), (folder / name).open("rb") as file:
+            if sign.encode() in file.read(_HEAD):
+                return True
+    return False
+
+
+def _write_all(record: Record, texts: dict[str, str], console: Console) -> list[Path]:
     folder = record.folder
+    outputs = Outputs("report", folder, "report", resumed=_has_report(folder, texts["curves.csv"]))
+    outputs.check("report.html")
+    foreign = dict(outputs.foreign(*texts, _TRACE))
+    for name, why in foreign.items():
+        console.print(Text(f"{name} is left as it is: it already exists{why}."))
+    names = [name for name in (*texts, _TRACE) if name not in foreign]
     written = []
     try:
-        for name, text in texts.items():
-            write_whole(folder / name, text.encode())
-            written.append(folder / name)
-        trace = folder / "trace.json.gz"
-        if write_trace(record, trace):
-            written.append(trace)
+        with outputs.writing(*names):
+            for name in names:
+                if name in texts:
+                    write_whole(folder / name, texts[name].encode())
+                elif not write_trace(record, folder / name):
+                    continue
+                written.append(folder / name)
     except OSError as error:
         raise InputError(
             f"{folder} cannot be written ({error.strerror}); the report needs a folder that you "

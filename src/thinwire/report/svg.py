@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import html
 import math
 import re
 from collections.abc import Iterable
@@ -28,17 +27,6 @@ def tag(name: str, /, *children: str, **attributes: object) -> Markup:
             shown = f"{value:.1f}" if isinstance(value, float) else escape(value)
             head += f' {"class" if key == "css" else key.replace("_", "-")}="{shown}"'
     return Markup(f"<{head}>{Markup().join(children)}</{name}>" if children else f"<{head}/>")
-
-
-def items_of(page: str, name: str) -> list[str]:
-    """The texts of a list on a page of ours, by the id of its block.
-
-    >>> items_of(tag("div", tag("ul", tag("li", "a < b")), id="notes"), "notes")
-    ['a < b']
-    """
-    block = re.search(f'<div id="{name}">(.*?)</div>', page, re.DOTALL)
-    items = re.findall("<li>(.*?)</li>", block[1], re.DOTALL) if block else []
-    return [html.unescape(item) for item in items]
 
 
 def text(css: str, x: float, y: float, *words: str, anchor: str | None = None) -> Markup:

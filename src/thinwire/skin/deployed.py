@@ -8,12 +8,14 @@ from __future__ import annotations
 import uuid
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from torch import Tensor
 
+from thinwire._base.outputs import Outputs
 from thinwire.errors import InputError, ThinwireError
 from thinwire.federated.attendance import attendance, sentences
 from thinwire.federated.privacy.classes import check_named_classes, checked_classes
@@ -34,7 +36,7 @@ from thinwire.skin.scores import brief, evaluate
 from thinwire.skin.settings import NOTICE, Member, members_of
 from thinwire.skin.simulated import size_of
 from thinwire.skin.site import ClinicSite
-from thinwire.skin.training import make_folder, write_figures
+from thinwire.skin.training import FILES, make_folder, write_figures
 from thinwire.vision.images import ImageSet
 
 _NO_PATIENTS = "training images name no patient. Scores are too high if one is on both sides."
@@ -61,6 +63,11 @@ def check_privacy(
             f"--min-sites {privacy.min_sites} has no effect without --epsilon: skin then fits its "
             f"model from sums that all need the same {num_clinics} clinics"
         )
+    _outputs(out).check(*FILES)
+
+
+def _outputs(out: Path) -> Outputs:
+    return Outputs("--out", out, "fed server --app skin", resumed=NoisedSums.has_run(out))
 
 
 def serve(
@@ -155,7 +162,9 @@ class _Run:
         ]
         about = self._about(counts, notes, self.rounds) | {"clinics": rows}
         site = Clinic([], classes, encoders, self.common["weights"])
-        return write_figures(self.out, site, fit, about | evaluate(fit, replies))
+        figures = about | evaluate(fit, replies)
+        with self._writing():
+            return write_figures(self.out, site, fit, figures)
 
     def on_secure_sums(self) -> dict[str, Any]:
         """The same model, from sums over all clinics."""
@@ -175,7 +184,8 @@ class _Run:
         figures = summed.evaluate(total, fit, picked)
         about = self._about(counts, [f"{unnamed:,} {_NO_PATIENTS}"] * bool(unnamed), total.count)
         site = Clinic([], classes, encoders, self.common["weights"])
-        return write_figures(self.out, site, fit, about | figures)
+        with self._writing():
+            return write_figures(self.out, site, fit, about | figures)
 
     def within_budget(self, privacy: Settings, given: Sequence[str]) -> dict[str, Any]:
         """A linear head, from noised sums."""
@@ -213,9 +223,9 @@ class _Run:
             self.attended = sentences(sites, len(done.rounds))
         about = protection(self.terms, self.names, len(done.rounds))
         about["sites"] = {name: vars(own) for name, own in sites.items()}
-        results = write_private_folder(
-            self.out, classes, encoders, fit, about | {"verdict": _UNSCORED, "notes": notes}
-        )
+        about |= {"verdict": _UNSCORED, "notes": notes}
+        with _outputs(self.out).writing(*FILES):  # its checkpoint says that it is the same run
+            results = write_private_folder(self.out, classes, encoders, fit, about)
         if len(done.totals) == budget.releases:
             done.remove()
         self._hand_out(fit)
@@ -241,9 +251,17 @@ class _Run:
         about = protection(self.terms, self.names, rounds)
         about |= {"verdict": _UNSCORED, "notes": [WITHHELD_BY.format(", ".join(withheld))]}
         detector = self.common["weights"]
-        results = write_private_folder(self.out, classes, encoders, fit, about, detector)
+        with self._writing():
+            results = write_private_folder(self.out, classes, encoders, fit, about, detector)
         self._hand_out(fit)
         return results
+
+    def _writing(self) -> AbstractContextManager[object]:
+        """A server can't tell whether the clinics have the images of an earlier model."""
+        outputs = _outputs(self.out)
+        if earlier := outputs.set_aside(*FILES):
+            self.say(f"The earlier model of this folder is now in {earlier}")
+        return outputs.writing(*FILES)
 
     def _hand_out(self, fit: Fit) -> None:
         """Each clinic prints the model's score, and sends nothing."""

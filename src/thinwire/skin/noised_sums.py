@@ -56,9 +56,14 @@ class NoisedSums:
         self.unmasking = out / _FOLDER / "unmasking.json"
 
     @staticmethod
+    def has_run(out: Path) -> bool:
+        """Whether the folder holds an unfinished run."""
+        return (out / _FOLDER / "server.pt").exists()
+
+    @staticmethod
     def check_folder(out: Path) -> None:
         """Refuse the weights of another run. One that has ended early has written its own."""
-        resumed = (out / _FOLDER / "server.pt").exists()
+        resumed = NoisedSums.has_run(out)
         refuse_other_weights(out, [_FOLDER, "backbones", "heads.safetensors"] * resumed)
 
     def add(self, total: Total) -> None:

@@ -15,6 +15,7 @@ import torch
 
 from thinwire import loop
 from thinwire._base.files import write_whole
+from thinwire._base.outputs import Outputs
 from thinwire._version import __version__
 from thinwire.errors import InputError
 from thinwire.federated.privacy.classes import (
@@ -23,12 +24,14 @@ from thinwire.federated.privacy.classes import (
     small_classes,
     with_given_classes,
 )
+from thinwire.federated.privacy.inventory import entry_of
 from thinwire.federated.privacy.patients import note_on_shared, whom_the_budget_protects
 from thinwire.federated.privacy.sharing import refuse_other_weights, warnings_on_names
 from thinwire.federated.privacy.terms import Terms
 from thinwire.federated.settings import Settings
 from thinwire.federated.summed import terms_of
 from thinwire.methods.table import load_method
+from thinwire.report.private_page import check_private_page, write_private_page
 from thinwire.skin import object_detector, private, summed
 from thinwire.skin._central import has_enough_images, with_hidden_layers
 from thinwire.skin._estimate import sentence_on_time
@@ -56,6 +59,9 @@ from thinwire.vision.task import VisionTask
 FEW_PATIENTS = 3 * NUM_FOLDS
 """Sums go by fold and class, so a class with fewer patients has under three in some sum."""
 
+FILES = ("skin.json", "heads.safetensors", "backbones", "detector", "results.json", "report.html")
+"""What a finished training has written into its folder."""
+
 _MAX_CLINICS = 100
 _RULES_MARK = ".rules-{}"
 """An empty file beside checkpoints, which says by which rules their images were read."""
@@ -81,7 +87,8 @@ def train(
 
     Args:
         images: labelled; boxes or masks add the detector.
-        out: a folder.
+        out: a folder. A model of other images in it is refused, and one of other settings is set
+            aside. Test images and notes that name files go to `OUT-private.html` beside it.
         members: see `members_of`.
         clinic: the column that names simulated clinics. By default the data's own, if they have
             one and the backbones are frozen. "none" trains in one place.
@@ -118,9 +125,24 @@ def train(
     if fine_tuning:
         load_method(fine_tuning.method)  # a typo is refused before the long work
     if protected.epsilon is None:
-        cases, notes = split_cases(images, seed, progress)
+        options = [
+            list(members),
+            clinic,
+            fine_tuning,
+            list(tuned),
+            detection,
+            seed,
+            protected.secure,
+        ]
+        outputs = _outputs(out, images, options)
+        check_private_page(out)
     else:
         refuse_other_weights(out)
+        outputs = Outputs("--out", out, None)  # with noise, no training gives its model again
+    outputs.check(*FILES)
+    if protected.epsilon is None:
+        cases, notes = split_cases(images, seed, progress)
+    else:
         chosen, notes = with_given_classes(images, given)
         cases = private.private_cases(chosen, seed)
         if not given:
@@ -209,8 +231,19 @@ def train(
         object_detector.train_detector(named, site, detection.epochs, seed, out / "checkpoints")
         found = object_detector.figures(named, site, fit, replies[0])
         about["object_detector"] = asdict(detection) | found
-    results = write_folder(out, site, fit, replies, about, images.warnings(), named)
+    with outputs.writing(*FILES) as earlier:
+        results = write_folder(out, site, fit, replies, about, images.warnings(), named)
+    if earlier:
+        results["notes"].append(f"The earlier model of this folder is now in {earlier}.")
     return _with_names_checked(results, out, images)
+
+
+def _outputs(out: Path, images: ImageSet, options: Sequence[Any]) -> Outputs:
+    """The images count by their contents and labels, wherever they lie. Other options may follow in
+    the same folder, because a further tuned member takes the others from its checkpoints."""
+    entries = sorted((entry_of(record), record.client or "") for record in images)
+    job = ["skin train", [entry for entry, _ in entries]]
+    return Outputs("--out", out, job, variant=[repr(options), [client for _, client in entries]])
 
 
 def _with_names_checked(results: dict[str, Any], out: Path, images: ImageSet) -> dict[str, Any]:
@@ -329,7 +362,8 @@ def _within_budget(
     about["notes"] += on_overlooked(about | {"classes": site.classes})
     about["notes"].append(whom_the_budget_protects(case.record for case in training))
     about["notes"] += note_on_shared((c.record.group for c in own) for own in parts.values())
-    results = write_private_folder(out, site.classes, site.encoders, fit, about)
+    with Outputs("--out", out, None).writing(*FILES):
+        results = write_private_folder(out, site.classes, site.encoders, fit, about)
     return results | {"notes": [*flaws, *results["notes"]]}
 
 
@@ -383,8 +417,8 @@ def write_figures(
 ) -> dict[str, Any]:
     """Write the model, results.json and report.html, and return the results.
 
-    Examples and private notes may name files and patients. In the folder only the report has them,
-    and it then says that it is private. `detector` is that of `--detector`.
+    Examples and private notes may name files and patients. They go only to a second report,
+    beside the folder. `detector` is that of `--detector`.
     """
     results = {"notice": NOTICE, "version": __version__, "classes": list(site.classes), **figures}
     results |= for_small_counts(results)
@@ -397,7 +431,7 @@ def write_figures(
         )
     results["notes"] += on_overlooked(results)
     full = results | {"notes": [*private_notes, *results["notes"]]}
-    page = report_page(full | {"private": bool(examples or private_notes)}, examples or {})
+    page = report_page(results | {"private": False}, {})
     if site.cases:  # a server has none, and its model scales images as the clinics did
         site.encoders.keep_levels(case.record for case in site.cases)
     try:
@@ -406,4 +440,7 @@ def write_figures(
         write_whole(out / "report.html", page.encode(errors="replace"))
     except OSError as error:
         raise InputError(f"--out {out}: cannot be written: {error.strerror}") from None
+    if examples or private_notes:
+        private_page = report_page(full | {"private": True}, examples or {})
+        full["private_report"] = write_private_page(out, private_page)
     return full

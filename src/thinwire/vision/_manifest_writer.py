@@ -11,6 +11,7 @@ from pathlib import Path
 from PIL import Image
 
 from thinwire._base.files import write_whole
+from thinwire._base.outputs import check_output, refuse_existing
 from thinwire._base.system.names import slashed
 from thinwire._base.tables import csv_text
 from thinwire.errors import InputError
@@ -34,21 +35,15 @@ _BOXES_A_ROW = 200
 """A cell of Excel holds 32,767 characters. Further boxes go to further rows."""
 
 
-def check_new(file: Path) -> None:
-    """A manifest that is there may hold somebody's corrections."""
-    if file.exists():
-        raise InputError(f"--manifest {file} exists already. Delete it, or give another name")
-
-
 def write_manifest(images: ImageSet, file: Path, task: str | None = None) -> None:
     """Write a CSV file or an Excel sheet. Unlabelled images get rows to fill in.
 
     Masks that are shapes, or several files, are drawn into a folder beside it. `task` decides
     whether cells that can be read both ways are written as labels or as findings.
     """
-    check_new(file)
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
+        check_output("--manifest", file, None)  # one that is there may hold corrections
         if any(r.mask and (r.mask.shapes or r.mask.layers) for r in images):
             images = _with_drawn_masks(images, file.with_name(f"{file.stem}-masks"))
         rows = list(_rows(images, file.parent, task or next(iter(images.tasks), "")))
@@ -172,8 +167,8 @@ def _mask_classes(images: ImageSet) -> str:
 
 
 def _with_drawn_masks(images: ImageSet, folder: Path) -> ImageSet:
-    check_new(folder)
-    folder.mkdir()
+    refuse_existing("--manifest", folder.parent, [folder.name])
+    folder.mkdir(exist_ok=True)
     index = {i: i for i in (*range(len(images.mask_classes)), IGNORE)}
     records = list(images)
     for i, record in enumerate(records):

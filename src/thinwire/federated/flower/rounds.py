@@ -6,13 +6,13 @@ import math
 import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import nullcontext
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from thinwire._base.outputs import Outputs
 from thinwire.errors import InputError, ThinwireError
 from thinwire.federated import _answer_counts, summed, tallies
 from thinwire.federated.attendance import attendance
@@ -25,7 +25,7 @@ from thinwire.federated.personal import personalization_of
 from thinwire.federated.privacy.classes import check_named_classes, checked_classes
 from thinwire.federated.privacy.gate import WITHHELD
 from thinwire.federated.privacy.refusals import Kind
-from thinwire.federated.privacy.sharing import ModelOfRun, refuse_other_weights
+from thinwire.federated.privacy.sharing import refuse_other_weights
 from thinwire.federated.privacy.sums import EndedEarlyError, Event, Sums, TooFewSitesError
 from thinwire.federated.server import Server
 from thinwire.federated.settings import Settings
@@ -42,6 +42,7 @@ from thinwire.vision.task import ModelSettings, VisionTask
 __all__ = ["Coordinator", "Site"]
 
 _MAX_EMPTY_ROUNDS = 3
+_RESULTS = ("results.json", "report.html")
 _WITHHOLDING = (Kind.WITHHELD, Kind.CLEAR)
 
 
@@ -65,6 +66,15 @@ class _WithPlan:
     def gather(self, requests: Mapping[str, Any], deadline: float = math.inf) -> Iterator[Event]:
         planned = {name: {**request, "plan": self.plan} for name, request in requests.items()}
         return self.sites.gather(planned, deadline)
+
+
+def stored_choice(out: Path) -> dict[str, bool] | None:
+    """The option `secure` as the run in `out` was given it, if at all. None if there is no run."""
+    identity = Store(out / "checkpoints" / "server", {}).saved_identity()
+    if identity is None:
+        return None
+    secure = identity.get("secure", "default")
+    return {} if secure == "default" else {"secure": secure}
 
 
 class Coordinator:
@@ -116,13 +126,12 @@ class Coordinator:
             dict.fromkeys(names, "default"),
         )
         self._saved = saved = self._store.load() or {}
-        if not saved and (out / "model").exists():
-            raise InputError(f"{out / 'model'} belongs to another run; give another --out")
         self._run = saved["plan"]["run"] if saved else uuid.uuid4().hex
-        self._own_model = None if given.epsilon is None else ModelOfRun(out, self._run)
-        if self._own_model:
-            own = self._own_model.exempt(has_begun=bool(saved and saved["server"]["rounds"]))
-            refuse_other_weights(out, [*own, "checkpoints/server"])
+        has_begun = bool(saved and saved["server"]["rounds"])
+        self._outputs = Outputs("--out", out, ["fed server", self._run], resumed=has_begun)
+        if given.epsilon is not None:
+            refuse_other_weights(out, [*self._outputs.own("model"), "checkpoints/server"])
+        self._outputs.check("model", *_RESULTS)
         self._sites: dict[str, dict[str, Any]] = saved.get("sites", {})
         self._fewest = given.fewest(clients)
         self.terms = summed.terms_of(given, clients, self._run, classes)
@@ -153,8 +162,7 @@ class Coordinator:
         server = summed.server_for(model, settings, self.terms)
         if self._saved:
             server.load_state_dict(self._saved["server"])
-        if self._own_model:
-            self._own_model.claim()
+        self._outputs.claim("model", *_RESULTS)
         fixed = self._out / "checkpoints" / "unmasking.json"
         sums = Sums(_WithPlan(sites, plan), self.terms, declared(self.terms), self._fewest, fixed)
         if isinstance(server, Server):
@@ -198,11 +206,12 @@ class Coordinator:
             answers=_answer_counts.figures_of_counts(self._counts) if self._counts else {},
             class_aucs=_answer_counts.class_aucs(self._counts, chosen.classes),
         )
-        results.write(self._out)
+        with self._outputs.writing(*_RESULTS):
+            results.write(self._out)
         return results.scores
 
     def _save_model(self, task: VisionTask, plan: dict[str, Any], shifts: Shifts) -> None:
-        with self._own_model.writing() if self._own_model else nullcontext():
+        with self._outputs.writing("model"):
             task.save(self._out / "model", plan["category_ids"], shifts)
 
     def _agree(self, sites: Sites) -> dict[str, Any]:

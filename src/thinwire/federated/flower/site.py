@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -11,6 +10,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from thinwire._base.outputs import Outputs
 from thinwire.errors import InputError
 from thinwire.federated import _answer_counts, client_models, summed, tallies
 from thinwire.federated.client import Client, State, without_optimizer
@@ -34,7 +34,7 @@ from thinwire.federated.privacy.ledger import TEST_COUNTS
 from thinwire.federated.privacy.patients import split_by_patient, whom_the_budget_protects
 from thinwire.federated.privacy.refusals import Kind, RefusalError
 from thinwire.federated.privacy.shapes import check_shapes
-from thinwire.federated.privacy.sharing import ModelOfRun, weights_in
+from thinwire.federated.privacy.sharing import weights_in
 from thinwire.federated.privacy.terms import Terms
 from thinwire.federated.settings import Settings, name_of_average
 from thinwire.federated.store import Store
@@ -51,6 +51,9 @@ from thinwire.vision.images import OWN_EXTREMES, TASKS, ImageSet
 from thinwire.vision.metrics import Tally
 from thinwire.vision.splits import train_test
 from thinwire.vision.task import ModelSettings, VisionTask
+
+MODELS = ("model", client_models.FOLDER)
+"""The subfolders into which a site saves."""
 
 
 def declared(terms: Terms, classes: Collection[str] = (), words: Collection[str] = ()) -> Steps:
@@ -122,7 +125,6 @@ class Site:
         self._classes = {task: list(images.classes_of(task)) for task in images.tasks}
         self._list = ImageList(images, self._gate, say)
         self._prepared: tuple[dict[str, Any], Terms] | None = None
-        self._own_model: ModelOfRun | None = None
         self._words = {kind.value for kind in Kind}
 
     def declare(self, terms: Terms) -> Steps:
@@ -190,7 +192,7 @@ class Site:
         return [name for name in own if name not in hidden]
 
     def _prepare(self, plan: dict[str, Any], terms: Terms) -> None:
-        private, self._own_model = bool(terms.budget), None
+        private = bool(terms.budget)
         if terms.budget:
             self._claim_folder(terms.budget.run)
             if not terms.classes:
@@ -255,21 +257,33 @@ class Site:
 
     def _claim_folder(self, run: str) -> None:
         """Another run's weights would be replaced, or would stay beside this run's."""
-        model = ModelOfRun(self._folder, run)
-        own = model.exempt(has_begun=self._gate.ledger.has_spent_on(run))
-        if weights := weights_in(self._folder, own):
+        outputs = self._outputs(run, resumed=self._gate.ledger.has_spent_on(run))
+        if weights := weights_in(self._folder, outputs.own("model")):
             raise RefusalError(
                 Kind.FOLDER,
                 f"--out {self._folder} holds weights of another run, such as {weights[0]}, which "
                 "the budget would not cover. Give another --out; nothing was deleted",
             )
-        model.claim()
-        self._own_model = model
+        outputs.claim("model")
+
+    def _outputs(self, run: str, *, resumed: bool = False) -> Outputs:
+        return Outputs("--out", self._folder, ["fed client", run], resumed=resumed)
+
+    def _make_room(self, plan: Mapping[str, Any]) -> None:
+        """A site learns of a run only once it takes part. If it refused then, the run would go on
+        without its images, so it keeps an earlier run's models under another name."""
+        outputs = self._outputs(plan["run"])
+        names = list(MODELS) if any(outputs.foreign(*MODELS)) else []
+        if not (names or plan.get("personalize")):
+            names = [client_models.FOLDER]
+        if earlier := outputs.set_aside(*names):
+            self._say(f"The earlier models of this folder are now in {earlier}")
+        client_models.remove_earlier(self._folder, outputs)
 
     def _save(self, folder: Path, shifts: Shifts) -> None:
         self._task.overfavours_rare = self._workload.overfavours_rare(self._settings)
         self._task.held_back = self._workload.held_back(self._settings)
-        with self._own_model.writing() if self._own_model else nullcontext():
+        with self._outputs(self._kept["run"]).writing(folder.name):
             self._task.save(folder, self._images.category_ids, shifts)
 
     def _check_job(self, job: Message) -> None:
@@ -341,6 +355,7 @@ class Site:
         self._client.weights.write(*request["weights"])
         self._client.personalize(self._kept["after"])
         self._forget_optimizer()
+        self._make_room(request["plan"])
         if self._list.is_incomplete():
             self._save(self._folder / "model", shifts)
             self._say(f"Model: {self._folder / 'model'}. It is not scored, as the images changed")
@@ -397,8 +412,6 @@ class Site:
 
     def _personalize(self, plan: Mapping[str, Any]) -> None:
         """Neither the model, nor its scores, nor a failure of it change what the site replies."""
-        if client_models.remove_earlier(self._folder):
-            self._say("The earlier personalized model in this folder is removed")
         if not plan.get("personalize"):
             return
         how, settings = Personalization(**plan["personalize"]), Settings(**plan["settings"])

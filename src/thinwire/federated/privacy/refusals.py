@@ -9,9 +9,9 @@ from thinwire.vision.decode import ImageError
 
 ACCEPT = "start each site that refuses with `fed client --accept-disclosure`"
 WAYS_ON = (
-    "Run with the same sites, images and --secure as in the last run that finished with these "
-    f"values, or {ACCEPT}. A classifier on a frozen backbone, but no other model, can also train "
-    "with --epsilon and new --out folders"
+    "Run with the same sites, images and --secure or --no-secure as in the last run that finished "
+    f"with these values, or {ACCEPT}. A classifier on a frozen backbone, but no other model, can "
+    "also train with --epsilon and new --out folders"
 )
 WITHHELD_BY = (
     "Test counts are withheld by {}, because with those of an earlier run they would reveal a "

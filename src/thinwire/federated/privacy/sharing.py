@@ -1,18 +1,15 @@
-"""Checks that an output folder can be shared, but for its report."""
+"""Checks that an output folder can be shared."""
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 import pickletools
 import re
 import zipfile
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
-from thinwire._base.files import write_whole
 from thinwire.errors import InputError
 from thinwire.federated.privacy.names import images_and_patients
 from thinwire.vision.images import ImageSet
@@ -21,8 +18,6 @@ _WEIGHTS = (".safetensors", ".pt", ".pth", ".ckpt", ".bin", ".client", ".npz", "
 _TEXTS = ("*.json", "*.jsonl", "*/config.json", "personalized/*.json", "checkpoints/**/*.json")
 _PICKLES = ("checkpoints/**/server.pt", "model/*.pt")
 """A run's files with texts in them. The others hold numbers, or are drawn from these."""
-
-_MODEL_NOTE, _WRITING = "checkpoints/model.txt", "writing"
 
 _STRING = re.compile(r'"(?:[^"\\]|\\.)*"')
 
@@ -41,51 +36,8 @@ def refuse_other_weights(folder: Path, own: Collection[str] = ()) -> None:
         )
 
 
-class ModelOfRun:
-    """Knows whether the folder `model` holds what a deployed run has written, or something else.
-
-    Args:
-        folder: the run's --out.
-        run: its id.
-    """
-
-    def __init__(self, folder: Path, run: str):
-        self._model, self._file, self._run = folder / "model", folder / _MODEL_NOTE, run
-
-    def exempt(self, *, has_begun: bool) -> list[str]:
-        """["model"] if it is the run's. `has_begun` decides where no note was left."""
-        if not self._file.exists():
-            return ["model"] * has_begun
-        run, _, state = self._file.read_text("utf-8", errors="replace").partition(" ")
-        return ["model"] * (run == self._run and state in (_WRITING, self._digest()))
-
-    def claim(self) -> None:
-        """Note that the run goes on with the model that is there now, or with none."""
-        self._note(self._digest())
-
-    @contextmanager
-    def writing(self) -> Iterator[None]:
-        """The run writes its model in this block. If it is killed there, the model is its own."""
-        self._note(_WRITING)
-        yield
-        self.claim()
-
-    def _digest(self) -> str:
-        digest = hashlib.sha256()
-        for name in weights_in(self._model):
-            digest.update((self._model / name).read_bytes())
-        return digest.hexdigest()
-
-    def _note(self, state: str) -> None:
-        try:
-            self._file.parent.mkdir(parents=True, exist_ok=True)
-            write_whole(self._file, f"{self._run} {state}".encode())
-        except OSError as error:
-            raise InputError(f"{self._file} cannot be written: {error.strerror}") from None
-
-
 def warnings_on_names(folder: Path, images: ImageSet) -> list[str]:
-    """Read what was written. A warning for each file beside the report that names a patient."""
+    """Read what was written. A warning for each file that names a patient."""
     names, warnings = images_and_patients(images), []
     paths = {path for pattern in (*_TEXTS, *_PICKLES) for path in folder.glob(pattern)}
     for path in sorted(path for path in paths if path.is_file()):
