@@ -65,6 +65,7 @@ from thinwire.bench.operations import matmul
 from thinwire.bench.render import card_report
 from thinwire.compress import accumulate_and_select, num_kept
 from thinwire.energy.device import DeviceMeter
+from thinwire.methods import build_method
 from thinwire.methods.harm import SettingsWarning
 from thinwire.testing.processes import run_processes
 from thinwire.wire.staging import to_host
@@ -132,7 +133,7 @@ def trained(rank: int, method: str, device: torch.device) -> torch.Tensor:
     model = transformer(64, 2).to(device)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     data = torch.Generator().manual_seed(rank)
-    with tw.distribute(model, optimizer, method=method, **PARITY[method]):
+    with tw.distribute(model, optimizer, method=build_method(method, PARITY[method])):
         for _ in range(5):
             x = torch.randn(4, 16, 64, generator=data).to(device)
             optimizer.zero_grad()
@@ -311,7 +312,8 @@ def way_to_step(way: str, shape: tuple[int, int], device: torch.device) -> Calla
         ids = [device.index] if device.type == "cuda" else None
         model = DistributedDataParallel(model, device_ids=ids)
     else:
-        model, optimizer = tw.distribute(model, optimizer, method=way, name=way, **WAYS[way])
+        method = build_method(way, WAYS[way])
+        model, optimizer = tw.distribute(model, optimizer, method=method, name=way)
 
     def step() -> None:
         optimizer.zero_grad()

@@ -38,9 +38,10 @@ def main() -> None:
 
     # The paper's outer momentum of 0.9 overshoots in so short a training. One rank needs none.
     mild = {"outer_lr": 1.0, "outer_momentum": 0.5 if tw.size() > 1 else 0.0}
-    outer = mild if args.method in ("diloco", "streaming") else {}
+    outer = {"every": 30, **mild} if args.method in ("diloco", "streaming") else {}
+    method = "diloco:paper" if args.method == "diloco" else args.method
     pace = {"pace": "speed"} if args.by_speed else {}
-    with tw.distribute(model, optimizer, method=args.method, **outer, **pace):
+    with tw.distribute(model, optimizer, method=method, **outer, **pace):
         own = generator_for(0, "batches", tw.rank())
         for step in itertools.chain.from_iterable(tw.rounds(args.steps)):
             optimizer.param_groups[0]["lr"] = (

@@ -26,6 +26,9 @@ HEAD = """\
 
 Start with [`auto`](auto.md), or [choose by hand](../guides/methods.md). Settings follow the name,
 `gtopk:density=0.001:losses=kept`, or come as `--set gtopk.density=0.001`.
+The defaults below hold for tasks and classes. In a script, ten methods get [settings that suit the
+training](auto.md#a-methods-name-without-settings), unless you ask for [the paper's
+form](auto.md#the-papers-forms).
 
 ```console
 $ thinwire methods

@@ -22,6 +22,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from thinwire.methods import build_method
 from thinwire.testing.processes import run_processes
 
 STEPS, SAVED_AT, BATCH = 5, 3, 2
@@ -117,7 +118,9 @@ def in_trainer(method: str, width: int, folder: str) -> Net:
         use_cpu=not torch.cuda.is_available(), ddp_backend=dist.get_backend(), report_to="none",
         ddp_find_unused_parameters=False, disable_tqdm=True, max_grad_norm=0.0,
     )  # fmt: skip
-    ours = [] if method == "DDP" else [ThinwireCallback(method=method, **METHODS[method])]
+    ours = (
+        [] if method == "DDP" else [ThinwireCallback(method=build_method(method, METHODS[method]))]
+    )
     trainer = Trainer(model.to(args.device), args, train_dataset=rows(width),
                       optimizers=(model.adamw(), None), callbacks=[Watch(), *ours])  # fmt: skip
     trainer.remove_callback(PrinterCallback)
@@ -149,7 +152,9 @@ def in_lightning(method: str, width: int, folder: str) -> Net:
             model.after_step()
 
     model, saver = Module(width), L.pytorch.callbacks.ModelCheckpoint(every_n_train_steps=SAVED_AT)
-    ours = [] if method == "DDP" else [ThinwireCallback(method=method, **METHODS[method])]
+    ours = (
+        [] if method == "DDP" else [ThinwireCallback(method=build_method(method, METHODS[method]))]
+    )
     logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
     trainer = L.Trainer(
         accelerator="cuda" if torch.cuda.is_available() else "cpu", devices=1, num_nodes=2,

@@ -48,7 +48,7 @@ from common._spread import spread
 from common.netns import Lab, bytes_per_second, why_not
 
 HOST = Path(__file__).with_name("_finetune_host.py")
-DILOCO = "diloco:every=20:outer_lr=1:outer_momentum=0.5"
+DILOCO = "diloco:paper:every=20:outer_lr=1:outer_momentum=0.5"
 RATES = (5e-4, 1e-3, 2e-3)
 """Times the root of the number of accumulated batches."""
 SAMPLES = 240

@@ -1,7 +1,7 @@
 """Bytes on the link between two hosts, with one rank on each and with several.
 
     sudo python benchmarks/finetuning/hosts.py [--steps 40] [--rate 100mbit]
-        [--rows ssgd diloco:every=20]
+        [--rows ssgd diloco:paper:every=20]
 
 Two hosts of `netns.py` train a linear layer of 1 MB. The figure is what the first host's interface
 has sent and received in the whole run, with the rendezvous, the first weights and TCP's headers.
@@ -30,8 +30,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from common.netns import Lab, on_the_wire, why_not
 
 ROWS = (
-    "ssgd", "ddp", "DDP+ssgd", "ssgd:compress=bf16", "localsgd:every=10", "diloco:every=10",
-    "diloco:every=10:up=int8",
+    "ssgd", "ddp", "DDP+ssgd", "ssgd:compress=bf16", "localsgd:every=10", "diloco:paper:every=10",
+    "diloco:paper:every=10:up=int8",
     "streaming:every=10", "sparseloco:every=10", "auto",
 )  # fmt: skip
 LAYOUTS = {"1 + 1": (1, 1), "2 + 2": (2, 2), "3 + 1": (3, 1), "2 + 2, one level": (2, 2)}
@@ -44,13 +44,13 @@ def train(row: str, steps: int, env: dict[str, str]) -> None:
     import torch.distributed as dist
 
     import thinwire as tw
+    from thinwire.methods.table import split_spec
 
     os.environ.update(env)
     torch.manual_seed(int(env["RANK"]))
     model = layer = torch.nn.Linear(WIDTH, WIDTH)
     optimizer = torch.optim.SGD(layer.parameters(), lr=0.1)
-    method, *pairs = row.removeprefix("DDP+").split(":")
-    settings = {k: int(v) if v.isdigit() else v for k, v in (p.split("=") for p in pairs)}
+    method, settings = split_spec(row.removeprefix("DDP+"))
     if method == "auto":
         settings.setdefault("steps", steps)
     if row.startswith("DDP+"):

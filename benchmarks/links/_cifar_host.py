@@ -31,6 +31,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 import thinwire as tw
 from common.netns import on_the_wire
 from thinwire.compress._native import kernels
+from thinwire.methods import build_method
 from thinwire.tasks.models import ResNet20, cifar_cnn
 
 MODELS = {"cnn": cifar_cnn, "resnet20": ResNet20}
@@ -149,7 +150,8 @@ class Script:
             dist.init_process_group("gloo", timeout=timedelta(seconds=PATIENCE))
             self.train_on = nn.parallel.DistributedDataParallel(self.model)
         elif self.kind == "ours":
-            tw.distribute(self.model, self.optimizer, method=asked["method"], **asked["settings"])
+            method = build_method(asked["method"], asked["settings"])
+            tw.distribute(self.model, self.optimizer, method=method)
 
     def step(self, number: int, images: torch.Tensor, labels: torch.Tensor) -> None:
         """One batch; of `accumulate` batches the last one updates."""

@@ -48,7 +48,7 @@ def train(task: Text, arm: str, seed: int, steps: int) -> dict[str, float]:
         else tw.distribute(
             model,
             optimizer,
-            method=arm,
+            method=f"{arm}:paper" if arm == "diloco" else arm,
             every=EVERY,
             outer_lr=OUTER_LR,
             outer_momentum=OUTER_MOMENTUM,

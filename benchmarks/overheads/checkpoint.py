@@ -68,7 +68,7 @@ def rounds(
     torch.manual_seed(rank)
     model = Encoder(small)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
-    tw.distribute(model, optimizer, method="topk", density=0.001)
+    tw.distribute(model, optimizer, method="topk:paper", density=0.001)
 
     def steps(count: int) -> list[float]:
         times = []
@@ -124,7 +124,7 @@ def saving(folder: str, size: int) -> None:
     model = nn.Linear(size, 1, bias=False)
     nn.init.zeros_(model.weight)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
-    tw.distribute(model, optimizer, method="topk", density=1.0)
+    tw.distribute(model, optimizer, method="topk:paper", density=1.0)
     tw.load(folder)
     while True:
         optimizer.zero_grad()

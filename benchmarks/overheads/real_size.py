@@ -33,6 +33,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import thinwire as tw
 from common._spread import spread
+from thinwire.methods import build_method
 
 RANKS, EVERY, PLAIN = 2, 4, "plain torch"
 TARGETS = {"diloco": 0.7, "sparseloco": 0.7, "streaming": 1.5}
@@ -72,7 +73,7 @@ def train(rank: int, method: str, args: argparse.Namespace) -> tuple[list[float]
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4, fused=True)
     exchange = plain_diloco(model) if method == PLAIN else None
     if exchange is None:
-        tw.distribute(model, optimizer, method=method, every=EVERY)
+        tw.distribute(model, optimizer, method=build_method(method, {"every": EVERY}))
     torch.manual_seed(rank)
     for step in range(1, EVERY * (args.rounds + 1) + 1):
         optimizer.zero_grad()

@@ -15,9 +15,9 @@ from common._stored_rows import Row
 from thinwire.cluster import Cluster, cluster_from_toml, load_cluster
 from thinwire.cluster.trace import Trace
 from thinwire.errors import NonFiniteError
-from thinwire.loop.auto._bare import facts_of, is_bare
+from thinwire.loop.auto._suited import facts_of
 from thinwire.methods import Method, build_method, load_method
-from thinwire.methods._fitting import fitted, is_slow_link
+from thinwire.methods._fitting import RULES, fitted, is_slow_link
 from thinwire.report.record import Eval, Line
 from thinwire.run._tasks.parts import with_parts
 from thinwire.run.experiment import Job, resolve_auto, run_virtual
@@ -142,7 +142,7 @@ def cluster_of(column: str) -> Cluster:
 def method_of(trial: Trial) -> Method:
     """The method with the settings that its bare name gets in the script."""
     name = trial.cell.name
-    if not is_bare(name, {}):
+    if load_method(name) not in RULES:
         return build_method(name, {"rank": POWERSGD_RANK} if name == "powersgd" else {})
     model = trial.first_model()
     facts = facts_of(model, [trial.optimizer(model)], trial.ranks)

@@ -35,6 +35,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 import thinwire as tw
 from common._spread import spread
 from common.netns import Lab
+from thinwire.methods import ASHL
 from thinwire.report import read_record
 
 BATCH, LR, SLOWER = 64, 0.05, 3
@@ -80,7 +81,7 @@ def own_loop(model: Network, way: str, steps: int, x: Any, y: Any, folder: str) 
         net, rounds = nn.parallel.DistributedDataParallel(model), [range(steps)]
     else:
         net, rounds = model, tw.rounds(steps)
-        tw.distribute(model, optimizer, method="ashl", threshold=FINE_FROM, record=folder)
+        tw.distribute(model, optimizer, method=ASHL(threshold=FINE_FROM), record=folder)
     for own_steps in rounds:
         for _ in own_steps:
             rows = torch.randint(len(x), (BATCH,), generator=draw)
@@ -100,7 +101,7 @@ def trainer(model: Network, way: str, steps: int, x: Any, y: Any, folder: str) -
         lr_scheduler_type="constant", max_grad_norm=0, save_strategy="no", disable_tqdm=True,
         dataloader_drop_last=True, ddp_find_unused_parameters=False,
     )  # fmt: skip
-    settings = {"method": "ashl", "threshold": FINE_FROM, "record": folder}
+    settings = {"method": ASHL(threshold=FINE_FROM), "record": folder}
     Trainer(
         model, arguments, optimizers=(torch.optim.SGD(model.parameters(), LR), None),
         train_dataset=[{"x": a, "labels": b} for a, b in zip(x, y, strict=True)],

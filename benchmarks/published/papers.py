@@ -78,6 +78,17 @@ def serve_runs() -> None:
         print(child.exitcode, flush=True)
 
 
+def written_out(method: str) -> str:
+    """A row's method with the class's default for each setting that the script would add."""
+    from thinwire.methods._fitting import open_keys
+    from thinwire.run.settings import MethodSpec
+
+    spec = MethodSpec.parse(method)
+    built = spec.build()
+    keys = [key for key in open_keys(type(built)) if key not in spec.settings]
+    return ":".join([method, *(f"{key}={getattr(built, key)}" for key in keys)])
+
+
 def train(folder: str, method: str, arguments: list[str], place: dict[str, str]) -> None:
     """One rank of one run, as `python` or `thinwire run` would start it."""
     os.chdir(folder)
@@ -89,7 +100,7 @@ def train(folder: str, method: str, arguments: list[str], place: dict[str, str])
         runpy.run_path(sys.argv[0], run_name="__main__")
     else:
         os.environ.update(place)
-        sys.argv[:0] = ["thinwire", "run", "--method", method]
+        sys.argv[:0] = ["thinwire", "run", "--method", written_out(method)]
         runpy.run_module("thinwire", run_name="__main__")
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
+from class_defaults import pinned
 from framework_hosts import X, network, trainer_for
 from torch.nn.parallel import DistributedDataParallel
 
@@ -69,7 +70,7 @@ def accelerate(device):
     accelerator = Accelerator(cpu=device.type == "cpu", project_config=project)
     model = network().to(accelerator.device)
     model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.05))
-    with tw.ddp_hook(model, method="topk", density=0.3):
+    with tw.ddp_hook(model, method="topk:paper", density=0.3):
         train(model, optimizer, accelerator.backward)
     with tw.ddp_hook(model, method="localsgd", every=5):
         train(model, optimizer, accelerator.backward)
@@ -140,7 +141,7 @@ def own_loop(method, **settings):
     def scenario(device):
         model = network().to(device)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
-        with tw.distribute(model, optimizer, method=method, **settings):
+        with tw.distribute(model, optimizer, method=method, **pinned(method, settings)):
             train(model, optimizer)
             tw.save(f"saved-{method}")
         return on_host(model)

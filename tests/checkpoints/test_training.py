@@ -12,6 +12,7 @@ from typing import Any
 import grids
 import pytest
 import torch
+from class_defaults import pinned
 from simulated_accelerator import simulate_accelerator
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
@@ -72,7 +73,7 @@ class Training:
         loader = DataLoader(TensorDataset(data, data.sum(1, True)), batch_size=4, shuffle=True)
         with warnings.catch_warnings(action="ignore"):
             self.loader = tw.shard(loader)
-        tw.distribute(self.model, self.optimizer, method=method, **(settings or {}))
+        tw.distribute(self.model, self.optimizer, method=method, **pinned(method, settings or {}))
 
     @property
     def objects(self) -> dict[str, Any]:
@@ -213,7 +214,7 @@ def on_an_accelerator(rank: int, size: int, folder: Path) -> list[bool]:
         torch.manual_seed(seed)
         model = nn.Linear(6, 2).to(device)
         optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
-        with tw.distribute(model, optimizer, method="topk", density=0.5):
+        with tw.distribute(model, optimizer, method="topk:paper", density=0.5):
             assert tw.load(folder / name).steps == first
             for step in range(first, last):
                 x = torch.randn(4, 6, generator=torch.Generator().manual_seed(step))
@@ -332,7 +333,7 @@ import sys, torch, thinwire as tw
 torch.manual_seed(0)
 model = torch.nn.Linear(8, 1)
 model, optimizer = tw.distribute(model, torch.optim.SGD(model.parameters(), lr=0.1),
-                                 method="topk", density=0.25)
+                                 method="topk:paper", density=0.25)
 start = tw.load("checkpoints")
 for step in range(start.steps, int(sys.argv[1])):
     x = torch.randn(4, 8, generator=torch.Generator().manual_seed(100 * step + tw.rank()))

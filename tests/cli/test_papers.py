@@ -166,7 +166,7 @@ def test_a_line_by_speed_keeps_the_fast_host_busy_and_beats_it_alone(name, alone
 @pytest.mark.distributed
 def test_the_form_for_sgd_fails_that_test_and_says_so(ddp, tmp_path):
     saved, reported, output = train(
-        LINES["gTop-k"].replace("gtopk", "gtopk:density=0.03"), tmp_path
+        LINES["gTop-k"].replace("gtopk", "gtopk:paper:density=0.03"), tmp_path
     )
     assert saved > 1.04 * ddp[0]
     assert reported == pytest.approx(saved, rel=0.1)

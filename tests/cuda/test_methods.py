@@ -9,6 +9,7 @@ import warnings
 import pytest
 import torch
 import torch.distributed as dist
+from class_defaults import pinned
 from gpus import become_host
 from pcs import Pc
 from torch import nn
@@ -41,7 +42,7 @@ def trained(name, device):
     model = nn.parallel.DistributedDataParallel(net)
     optimizer = torch.optim.SGD(model.parameters(), 0.01 if name == "demo" else 0.1)
     settings = {key: x for key, x in SHORT_RUN.items() if key in METHODS[name].__dataclass_fields__}
-    hook = tw.ddp_hook(model, method=name, **settings)
+    hook = tw.ddp_hook(model, method=name, **pinned(name, settings))
     for x in batches[dist.get_rank()]:
         optimizer.zero_grad()
         loss_of(model, x).backward()

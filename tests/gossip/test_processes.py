@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 import torch
+from class_defaults import pinned
 from simulated_accelerator import simulate_accelerator
 from torch import nn
 
@@ -35,7 +36,7 @@ def train(
     data = torch.randn(3, 9, 5, 4)[rank].to(device)
     model[0].requires_grad_(False)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
-    with tw.distribute(model, optimizer, method=case[0], **case[1]):
+    with tw.distribute(model, optimizer, method=case[0], **pinned(*case)):
         first = tw.load(folder).steps if folder.name == "again" else 0
         for step in range(first, 6 + rank):
             model[0].requires_grad_(step >= 5)

@@ -11,6 +11,7 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
+from class_defaults import pinned
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
@@ -85,7 +86,7 @@ class Script:
         self.ddp, self.steps = DistributedDataParallel(self.model), 0
         self.optimizer = optimizer([p for p in self.model.parameters() if p.requires_grad], lr=0.05)
         settings = {} if method == "continuous" else {"every": EVERY}
-        self.hook = tw.ddp_hook(self.ddp, method=method, deadline=60, **settings)
+        self.hook = tw.ddp_hook(self.ddp, method=method, deadline=60, **pinned(method, settings))
 
     def train(self, steps, after=lambda: None):
         self.ddp.train()
@@ -106,7 +107,8 @@ TINY = dict(
 
 
 def line(method):
-    return {"method": method} | ({"every": EVERY} if method in ("localsgd", "diloco") else {})
+    settings = {"every": EVERY} if method in ("localsgd", "diloco") else {}
+    return {"method": method, **pinned(method, settings)}
 
 
 def trainer_for(method="localsgd", model=None, rows=ROWS, kind=None, optimizer=None, **settings):

@@ -54,9 +54,13 @@ class Script:
         self.scaler = torch.GradScaler("cpu", enabled=scaled)
         self.model = DistributedDataParallel(self.net) if hooked else self.net
         if hooked:
-            self.hook = tw.ddp_hook(self.model, method="continuous", pace="equal", deadline=60)
+            self.hook = tw.ddp_hook(
+                self.model, method="continuous", pace="equal", lr_scale=1, deadline=60
+            )
         else:
-            tw.distribute(self.net, self.optimizer, method="continuous", pace="equal", deadline=60)
+            tw.distribute(
+                self.net, self.optimizer, method="continuous", pace="equal", lr_scale=1, deadline=60
+            )
 
     def train(self, steps, overflows=(), pause=0.003):
         self.model.train()

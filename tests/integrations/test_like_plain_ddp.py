@@ -286,7 +286,7 @@ def run_scripts(rank, size, method):
         "localsgd": (lambda ddp: tw.ddp_hook(ddp, **local), [*LOCAL, static_graph]),
         "bare": (lambda ddp: tw.ddp_hook(ddp, method="gtopk"), ON_BUCKETS),
         "topk": (
-            lambda ddp: tw.ddp_hook(ddp, method="topk", density=0.25),
+            lambda ddp: tw.ddp_hook(ddp, method="topk:paper", density=0.25),
             [two_models_that_resume, two_models_in_one_go],
         ),
     }

@@ -17,6 +17,7 @@ import grids
 import pytest
 import torch
 import torch.distributed as dist
+from class_defaults import pinned
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
@@ -47,7 +48,8 @@ def line(method):
     wanted = {"every": 4, "density": 0.25, "check": 4}
     fields = load_method(method).__dataclass_fields__
     more = {"streaming": {"fragments": 2, "delay": 1}}.get(method, {})
-    return {"method": method, **{k: v for k, v in (wanted | more).items() if k in fields}}
+    settings = {key: value for key, value in (wanted | more).items() if key in fields}
+    return {"method": method, **pinned(method, settings)}
 
 
 class Net(nn.Module):

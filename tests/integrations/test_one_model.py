@@ -423,12 +423,12 @@ def test_lightning_unfreezes():
     """DDP by itself would leave each rank with a backbone of its own."""
     from lightning.pytorch.callbacks import BackboneFinetuning
 
-    for method in ("ssgd", "localsgd", "powersgd", None):
+    for method in ("ssgd", "localsgd", "powersgd", "gtopk:paper", None):
         with said() as told:
             tuning = BackboneFinetuning(1, verbose=False)
             module = fitted([tuning], method=method, enable_checkpointing=False)
         assert not [text for text in told() if "different weights" in text]
-        assert sum("gtopk, which is lossy" in x for x in told()) == (not method and not tw.rank())
+        assert any("auto chose" in x for x in told()) == (not method and not tw.rank())
         assert one_model(module.backbone) != vector(network()[0])
 
 

@@ -43,7 +43,7 @@ class Heads(nn.Module):
 dist.init_process_group("gloo")
 rank, size = dist.get_rank(), dist.get_world_size()
 found = []
-for method in (None, "ssgd", "gtopk"):
+for method in (None, "ssgd", "gtopk:paper"):
     for unused in (False, True):
         torch.manual_seed(rank)  # DDP hands out rank 0's model
         plain = nn.Sequential(nn.Linear(6, 300), nn.Tanh(), nn.Linear(300, 9))
@@ -51,7 +51,7 @@ for method in (None, "ssgd", "gtopk"):
         ddp = DistributedDataParallel(model, find_unused_parameters=unused, bucket_cap_mb=0.01)
         optimizer = torch.optim.AdamW(ddp.parameters(), lr=0.01)
         if method:
-            tw.ddp_hook(ddp, method=method, **({"density": 0.1} if method == "gtopk" else {}))
+            tw.ddp_hook(ddp, method=method, **({"density": 0.1} if method != "ssgd" else {}))
         for step in range(6):
             with contextlib.nullcontext() if step % 2 else ddp.no_sync():
                 x = torch.randn(5, 6)

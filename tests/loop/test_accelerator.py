@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 import torch
+from class_defaults import pinned
 from simulated_accelerator import SimulatedAccelerator, simulate_accelerator
 from torch import nn
 
@@ -44,7 +45,7 @@ def train(rank: int, method: str, accelerator: SimulatedAccelerator | None) -> t
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     generator = torch.Generator().manual_seed(rank)
     before = after = (0, 0)
-    with tw.distribute(model, optimizer, method=method, **METHODS[method]):
+    with tw.distribute(model, optimizer, method=method, **pinned(method, METHODS[method])):
         for step in range(5):
             if step == 3 and accelerator:
                 before = accelerator.to_host, tw.stats().sent

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
+from class_defaults import pinned
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -57,7 +58,7 @@ def all_methods(rank: int, size: int) -> list[list[list[float]]]:
     histories = [train(rank, lambda m, o: (DistributedDataParallel(m), o))]
     dist.destroy_process_group()
     for name, settings in LOSSLESS:
-        with_name = {"method": name, **settings}
+        with_name = {"method": name, **pinned(name, settings)}
         histories.append(train(rank, lambda m, o, kw=with_name: tw.distribute(m, o, **kw)))
         tw.finish()
     return [[params.tolist() for params in history] for history in histories]

@@ -15,7 +15,7 @@ from torch import nn
 import thinwire as tw
 from thinwire.loop import pacing
 from thinwire.loop.core._running import running_loop
-from thinwire.methods.ashl import _Rule
+from thinwire.methods.ashl import ASHL, _Rule
 from thinwire.methods.meetings import Meetings, Place, numbers_of
 from thinwire.report import read_record, render
 from thinwire.report.profiles import profile_tables
@@ -61,7 +61,7 @@ def by_speed(folder):
     model, optimizer = pair()
     scheduler, own = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0.5, STEPS), 0
     settings = {"coarse": 2, "threshold": 0.5, "density": 0.4}
-    with tw.distribute(model, optimizer, method="ashl", record=folder, **settings):
+    with tw.distribute(model, optimizer, method=ASHL(**settings), record=folder):
         for steps in tw.rounds(STEPS):
             for _ in steps:
                 step(model, optimizer)
@@ -78,7 +78,7 @@ def with_barriers():
     model, optimizer = pair()
     with (
         mock.patch.object(_Rule, "release", autospec=True, side_effect=_Rule.release) as release,
-        tw.distribute(model, optimizer, method="ashl", threshold=99.0, bound=0, density=1.0),
+        tw.distribute(model, optimizer, method=ASHL(threshold=99.0, bound=0, density=1.0)),
     ):
         for _ in range(150):
             step(model, optimizer)
@@ -92,7 +92,7 @@ def sparse_both_ways(folder):
     for last in (STEPS // 2, 3 * STEPS):
         model, optimizer = pair()
         optimizer.param_groups[0]["lr"] = 0.02
-        with tw.distribute(model, optimizer, method="ashl", **settings):
+        with tw.distribute(model, optimizer, method=ASHL(**settings)):
             first = tw.load(folder).steps
             for _ in range(first, last):
                 step(model, optimizer)
@@ -161,7 +161,7 @@ def test_a_script_is_told_if_the_fine_stage_never_began(threshold, told, capfd):
     model, optimizer = pair()
     with (
         warnings.catch_warnings(action="ignore"),
-        tw.distribute(model, optimizer, method="ashl", threshold=threshold),
+        tw.distribute(model, optimizer, method=ASHL(threshold=threshold)),
     ):
         for _ in range(30):
             step(model, optimizer)

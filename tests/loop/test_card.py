@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from class_defaults import pinned
 from simulated_accelerator import simulate_accelerator
 from torch import nn
 
@@ -87,7 +88,10 @@ def every_method_takes_odd_sizes_and_a_default_device_beside_a_cpu_rank(rank, ca
         every = {"every": 2} if "every" in METHODS[name].__dataclass_fields__ else {}
         every |= {"density": 0.01} if name in ("topk", "gtopk", "oktopk", "lags") else {}
         every |= {"fragments": 2} if name == "streaming" else {}
-        with torch.device(device), tw.distribute(model, optimizer, method=name, **every):
+        with (
+            torch.device(device),
+            tw.distribute(model, optimizer, method=name, **pinned(name, every)),
+        ):
             train(model, optimizer, seed=rank, steps=3)
         return weights(model)
 
@@ -113,7 +117,7 @@ def a_checkpoint_of_the_cpu_resumes_on_a_default_device(rank, card):
     for device in ("cpu", card.device):
         model = odd(device)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-        with torch.device(device), tw.distribute(model, optimizer, method="diloco", every=2):
+        with torch.device(device), tw.distribute(model, optimizer, method="diloco:paper", every=2):
             if found:
                 tw.load(os.environ["CHECKPOINTS"])
             else:

@@ -30,6 +30,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 import torch.distributed as dist
+from class_defaults import pinned
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
@@ -92,7 +93,7 @@ def choices_of(number):
 
 def method_of(d):
     fields = {field.name for field in dataclasses.fields(load_method(d.method))}
-    return {key: value for key, value in SMALL.items() if key in fields}
+    return pinned(d.method, {key: value for key, value in SMALL.items() if key in fields})
 
 
 class Network(nn.Module):

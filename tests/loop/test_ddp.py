@@ -75,7 +75,11 @@ def train(
 
 @pytest.mark.parametrize(
     "settings",
-    [{"method": "ssgd"}, {"method": "topk", "density": 1.0}, {"method": "gtopk", "density": 1.0}],
+    [
+        {"method": "ssgd"},
+        {"method": "topk:paper", "density": 1.0},
+        {"method": "gtopk:paper", "density": 1.0},
+    ],
 )
 def test_a_lossless_method_is_ddp(settings: dict[str, Any]) -> None:
     plain = run_processes(train, 3, None)
@@ -84,9 +88,9 @@ def test_a_lossless_method_is_ddp(settings: dict[str, Any]) -> None:
     torch.testing.assert_close(ours[0][0], plain[0][0], rtol=1e-4, atol=1e-6)
 
 
-@pytest.mark.parametrize("method", ["ssgd", "gtopk"])
+@pytest.mark.parametrize("method", ["ssgd", "gtopk:paper"])
 def test_accumulation_by_no_sync_is_ddps(method: str) -> None:
-    settings = {"method": method, **({"density": 1.0} if method == "gtopk" else {})}
+    settings = {"method": method, **({"density": 1.0} if method != "ssgd" else {})}
     plain = run_processes(train, 2, None, 8, 2)
     ours = run_processes(train, 2, settings, 8, 2)
     assert len({each[1] for each in ours}) == 1
@@ -95,8 +99,8 @@ def test_accumulation_by_no_sync_is_ddps(method: str) -> None:
 
 @pytest.mark.parametrize(
     "settings",
-    [{"method": "topk", "density": 0.02}, {"method": "gtopk", "density": 0.02},
-     {"method": "gtopk", "density": 0.02, "losses": "kept"}],
+    [{"method": "topk:paper", "density": 0.02}, {"method": "gtopk:paper", "density": 0.02},
+     {"method": "gtopk:paper", "density": 0.02, "losses": "kept"}],
 )  # fmt: skip
 def test_a_sparse_method_learns_and_all_ranks_end_equal(settings: dict[str, Any]) -> None:
     ours = run_processes(train, 2, settings, 60)
@@ -113,7 +117,7 @@ def scaled(rank: int, size: int, method: str) -> list[Any]:
         ddp = DistributedDataParallel(model(), bucket_cap_mb=0.1)
         optimizer = torch.optim.SGD(ddp.parameters(), lr=0.2)
         scaler = torch.GradScaler("cpu", 4.0, growth_interval=2, enabled=enabled)
-        with ddp_hook(ddp, method=method, density=0.02):
+        with ddp_hook(ddp, method=f"{method}:paper", density=0.02):
             for step in range(4 + enabled):
                 if step == 4 and rank:
                     ddp.module[0].weight.register_hook(lambda grad: grad * torch.inf)
@@ -139,7 +143,7 @@ def sends_more_at_first(rank: int, size: int) -> list[int]:
     join()
     ddp = DistributedDataParallel(model())
     sent = []
-    with ddp_hook(ddp, method="topk", density=0.01, warmup=2) as hook:
+    with ddp_hook(ddp, method="topk:paper", density=0.01, warmup=2) as hook:
         for step in range(4):
             before = hook.comm.meter.sent
             x, y = batch(rank, step)
@@ -159,7 +163,7 @@ def dies(rank: int, size: int) -> Any:
     torch.set_num_threads(1)
     join()
     ddp = DistributedDataParallel(model())
-    ddp_hook(ddp, method="gtopk", density=0.02)
+    ddp_hook(ddp, method="gtopk:paper", density=0.02)
     for step in range(5):
         if rank == 1 and step == 2:
             os._exit(9)

@@ -69,12 +69,13 @@ def script(method="ashl", rows=120, fast=0, checks=False, spread=0.0, **loading)
     clock = itertools.count(step=1 if rank == fast else 3)
     s.train, s.model, loaders = train, model, DealtLoaders()
     s.follow = lambda: loaders.follow(hook)
+    line = method if isinstance(method, dict) else {"method": method}
     with (
         loaders.undo,
         pytest.MonkeyPatch.context() as monkeypatch,
         warnings.catch_warnings(record=True, action="always") as caught,
         contextlib.redirect_stderr(io.StringIO()) as printed,
-        tw.ddp_hook(model, method=method, deadline=60) as hook,
+        tw.ddp_hook(model, deadline=60, **line) as hook,
     ):
         monkeypatch.setenv("THINWIRE_VERBOSE", "1")
         monkeypatch.setattr(Desk, "answer", with_given_speed)
@@ -95,6 +96,7 @@ FINE = tw.methods.ASHL(threshold=9.0, bound=0, density=1.0, coarse=1)
 COARSE = tw.methods.ASHL(threshold=1e-30)
 AUTO = tw.methods.Auto(steps=5000)
 BY_SPEED = tw.methods.Continuous(pace="speed")
+NAMED = {"method": "continuous", "pace": "speed"}  # it gets its other settings in the first step
 
 
 def stall(s, file, slow, at, until):
@@ -108,7 +110,9 @@ def stall(s, file, slow, at, until):
 
 
 @on_hosts
-@pytest.mark.parametrize(("method", "slow"), [("adsp", 1), (COARSE, 0), (FINE, 1), (BY_SPEED, 1)])
+@pytest.mark.parametrize(
+    ("method", "slow"), [("adsp", 1), (COARSE, 0), (FINE, 1), (BY_SPEED, 1), (NAMED, 0)]
+)
 def test_a_rank_takes_over_the_batches_of_one_that_stalls(method, slow, tmp_path):
     with script(method, fast=1 - slow) as s:
         for batch in s.loader:

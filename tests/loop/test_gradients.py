@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 import torch
+from class_defaults import pinned
 from torch import nn
 from torch.nn.utils import clip_grad_norm_
 
@@ -55,7 +56,9 @@ def skipping(rank: int, bad: int | None, method: str) -> tuple[list[float], tupl
     """Without the third batch, or with a NaN in it on rank 1."""
     model, optimizer = pair()
     settings = {"density": 0.3} if method == "topk" else {}
-    with tw.distribute(model, optimizer, method=method, non_finite="skip", **settings):
+    with tw.distribute(
+        model, optimizer, method=method, non_finite="skip", **pinned(method, settings)
+    ):
         for step in range(5):
             if step == 2 and bad is None:
                 continue
@@ -126,7 +129,8 @@ def local_overflow(rank: int, method: str, way: str) -> tuple[Any, ...]:
     model, optimizer = pair()
     scaler, calls = torch.amp.GradScaler("cpu", enabled=way in ("scaler", "norm")), []
     rule = "skip" if way == "skip" else "raise"
-    with tw.distribute(model, optimizer, method=method, every=6, non_finite=rule):
+    settings = pinned(method, {"every": 6})
+    with tw.distribute(model, optimizer, method=method, non_finite=rule, **settings):
         plain_step = optimizer.step  # as Accelerate finds out whether to step the scheduler
         optimizer.step = lambda: calls.append(plain_step())
         for step in range(12):

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
+from class_defaults import pinned
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import clip_grad_norm_  # as many import it: before distribute()
@@ -298,7 +299,7 @@ def both(rank: int, size: int) -> dict[str, Any]:
     for method, settings in (("ddp", {}), ("bytescheduler", {}), ("lags", {"density": 1.0})):
         torch.manual_seed(1 + rank)
         model, optimizer = pair()
-        with tw.distribute(model, optimizer, method=method, **settings):
+        with tw.distribute(model, optimizer, method=method, **pinned(method, settings)):
             told = scaled(model, optimizer)
         assert tw.stats().skipped == 2
         found[f"scaled, {method}"] = [found["scaled"][0], (flat(model), told)]

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
+from class_defaults import pinned
 from torch import multiprocessing, nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -104,7 +105,7 @@ def train(
 ) -> list[float]:
     model = network()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-    with tw.distribute(model, optimizer, method=method, progress=True, **settings):
+    with tw.distribute(model, optimizer, method=method, progress=True, **pinned(method, settings)):
         for step in range(STEPS):
             optimizer.zero_grad()
             loss_of(model, step).backward()

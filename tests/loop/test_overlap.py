@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 import torch
+from class_defaults import pinned
 from torch import nn
 
 import thinwire as tw
@@ -138,7 +139,7 @@ def accumulating(rank: int) -> dict[str, Any]:
     for name, settings in METHODS:
         model = network()
         optimizer = sgd(model)
-        tw.distribute(model, optimizer, method=name, accumulate=3, **settings)
+        tw.distribute(model, optimizer, method=name, accumulate=3, **pinned(name, settings))
         for step, parts in enumerate(PARTS):
             for part in range(parts):
                 (loss_of(model, rank, 3 * step + part) / 3).backward()
@@ -312,7 +313,7 @@ def test_a_gradient_that_one_rank_lacks_counts_as_zero(both: list[Any]):
 def open_loop(method: str = "wfbp", **settings: Any) -> tuple[nn.Module, torch.optim.Optimizer]:
     model = network()
     optimizer = sgd(model)
-    tw.distribute(model, optimizer, method=method, deadline=20, **settings)
+    tw.distribute(model, optimizer, method=method, deadline=20, **pinned(method, settings))
     return model, optimizer
 
 

@@ -46,7 +46,7 @@ def train(rank, size, folder):
                 tw.save(folder)
         assert model.weight.item() == found[-1][1]
     model, optimizer = pair()
-    with tw.distribute(model, optimizer, method="diloco", every=4, pace="speed"):
+    with tw.distribute(model, optimizer, method="diloco:paper", every=4, pace="speed"):
         try:
             # Another system's cosine: neither the start nor the first round may object to it.
             optimizer.param_groups[0]["lr"] = math.nextafter(1.0, rank)
@@ -155,7 +155,7 @@ def scheduled(rank, size, frozen):
     schedulers = kinds.LambdaLR(first, lambda done: 8 - done), kinds.ChainedScheduler(halving)
     if frozen:  # as scripts do to spare their loaders' workers the copying of pages
         gc.freeze()
-    with tw.distribute(model, [first, second], method="diloco", every=4, pace="speed"):
+    with tw.distribute(model, [first, second], method="diloco:paper", every=4, pace="speed"):
         for _ in itertools.chain.from_iterable(tw.rounds(8)):
             rates.append(first.param_groups[0]["lr"])
             second.zero_grad()

@@ -7,6 +7,7 @@ from typing import Any
 import grids
 import pytest
 import torch
+from class_defaults import pinned
 
 import thinwire as tw
 from thinwire._base.flat import digest
@@ -81,7 +82,7 @@ def own_loops(rank: int, size: int, cases: list[Any]) -> list[str]:
         model = task.model()
         momentum = momentum_of(build_method(name, settings))
         optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=momentum)
-        model, optimizer = tw.distribute(model, optimizer, method=name, **settings)
+        model, optimizer = tw.distribute(model, optimizer, method=name, **pinned(name, settings))
         for step in range(STEPS):
             index = stream.take(*batch_slice(step, rank, SHARES[size]))
             optimizer.zero_grad()

@@ -361,7 +361,7 @@ def recorded(rank: int, size: int, folder: str) -> tuple[str, str]:
     torch.set_num_threads(1)
     if rank == 0:
         sys.stderr = io.StringIO()
-    train(12 - rank, method="topk", density=0.5, record=folder, progress=True, deadline=30)
+    train(12 - rank, method="topk:paper", density=0.5, record=folder, progress=True, deadline=30)
     return sys.stderr.getvalue() if rank == 0 else "", folder
 
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 import torch
+from class_defaults import pinned
 from torch import nn
 
 import thinwire as tw
@@ -56,12 +57,12 @@ def whole_and_resumed(rank: int, size: int) -> list[bool]:
     equal = []
     for name, settings in CASES:
         model, optimizer = pair()
-        with tw.distribute(model, optimizer, method=name, **settings):
+        with tw.distribute(model, optimizer, method=name, **pinned(name, settings)):
             steps(model, optimizer, 0, STEPS)
         expected = flat(model)
 
         model, optimizer = pair()
-        with tw.distribute(model, optimizer, method=name, **settings):
+        with tw.distribute(model, optimizer, method=name, **pinned(name, settings)):
             steps(model, optimizer, 0, STOP)
             saved = {
                 "model": {k: v.clone() for k, v in model.state_dict().items()},
@@ -73,7 +74,7 @@ def whole_and_resumed(rank: int, size: int) -> list[bool]:
         buffer.seek(0)
         saved = torch.load(buffer, weights_only=True)
         model, optimizer = pair(7)
-        with tw.distribute(model, optimizer, method=name, **settings):
+        with tw.distribute(model, optimizer, method=name, **pinned(name, settings)):
             model.load_state_dict(saved["model"])
             optimizer.load_state_dict(saved["optimizer"])
             tw.load_state_dict(saved["method"])

@@ -18,10 +18,10 @@ WIDTH, RANKS = 256, 3
 INT8 = {"method": "localsgd", "up": "int8", "down": "int8"}
 CASES = {
     "8 bits": (INT8, 1),
-    "16 bits": ({"method": "diloco", "up": "bf16", "down": "bf16"}, 2),
+    "16 bits": ({"method": "diloco:paper", "up": "bf16", "down": "bf16"}, 2),
     "streaming": ({"method": "streaming", "fragments": 1, "merge": "keep"}, 0.516),
     "sparseloco": ({"method": "sparseloco"}, 1),
-    "32 bits": ({"method": "diloco"}, 4),
+    "32 bits": ({"method": "diloco:paper"}, 4),
     "edited": (INT8, 4),
     "unlike global models": (INT8, 4),
 }

@@ -12,6 +12,7 @@ import warnings
 import pytest
 import torch
 import torch.distributed as dist
+from class_defaults import pinned
 from framework_hosts import EVERY, X, network, vector
 from torch.nn.parallel import DistributedDataParallel
 
@@ -36,7 +37,7 @@ def loss_of(model, rank, index):
 def begin(method, own_loop=False, optimizer=torch.optim.SGD):
     model = network()
     optimizer = optimizer(model.parameters(), lr=0.05)
-    settings = {"method": method} | ({"every": EVERY} if method in ROUNDS else {})
+    settings = {"method": method} | pinned(method, {"every": EVERY} if method in ROUNDS else {})
     if own_loop:
         return (*tw.distribute(model, optimizer, **settings), None)
     ddp = DistributedDataParallel(model)

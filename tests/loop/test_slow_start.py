@@ -32,7 +32,8 @@ def train(spec, num_steps, slow_steps=0, ranks=(0, 1), evaluates_after=()):
     model = torch.nn.Sequential(*(torch.nn.Linear(width, width, bias=False) for _ in range(3)))
     optimizer, method = torch.optim.SGD(model.parameters(), 0.01), MethodSpec.parse(spec)
     commits[:] = [0]
-    with tw.distribute(model, optimizer, method=method.name, progress=False, **method.settings):
+    settings = pinned(method.name, method.settings)
+    with tw.distribute(model, optimizer, method=method.name, progress=False, **settings):
         loop = running[0]
         for step in range(num_steps):
             # A batch's virtual time grows with its samples, in each layer of both passes.

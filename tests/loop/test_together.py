@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 import torch
+from class_defaults import pinned
 from torch import nn
 
 import thinwire as tw
@@ -90,7 +91,7 @@ def uneven(rank: int, size: int) -> dict[str, Any]:
         for name, settings in METHODS:
             model = network(rank)
             optimizer = sgd(model, name)
-            tw.distribute(model, optimizer, method=name, deadline=20, **settings)
+            tw.distribute(model, optimizer, method=name, deadline=20, **pinned(name, settings))
             scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.8)
             for step in range(counts[rank]):
                 one_step(model, optimizer, rank, step)
@@ -191,14 +192,14 @@ def backbone(rank: int) -> dict[str, Any]:
     model = network(rank)
     model[0].requires_grad_(False)
     optimizer = sgd(model)
-    tw.distribute(model, optimizer, method="topk", density=0.5)
+    tw.distribute(model, optimizer, method="topk:paper", density=0.5)
     start = digest(model[0].weight.data)
     for step in range(3):
         one_step(model, optimizer, rank, step)
     middle = digest(model[0].weight.data)
     tw.finish()
     model[0].requires_grad_(True)
-    with tw.distribute(model, optimizer, method="topk", density=0.5):
+    with tw.distribute(model, optimizer, method="topk:paper", density=0.5):
         for step in range(3, 6):
             one_step(model, optimizer, rank, step)
     return {"start": start, "middle": middle, "end": digest(flat(model))}

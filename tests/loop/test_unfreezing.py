@@ -6,6 +6,7 @@ import warnings
 
 import pytest
 import torch
+from class_defaults import pinned
 from fixed_measurements import auto_measures
 from torch import nn
 
@@ -58,7 +59,7 @@ def weights(model):
 def train(way, method, **settings):
     model, optimizer = begin(way)
     done = False
-    with tw.distribute(model, optimizer, method=method, **settings):
+    with tw.distribute(model, optimizer, method=method, **pinned(method, settings)):
         for steps in tw.rounds(STEPS):
             if not done and tw.stats().steps >= AT:
                 done = True

@@ -1,4 +1,4 @@
-"""The rules of bare names give valid settings, and keep to their share of DDP's bytes."""
+"""The rules for suited settings give valid settings, and keep to their share of DDP's bytes."""
 
 import itertools
 from dataclasses import replace
@@ -6,12 +6,26 @@ from dataclasses import replace
 import pytest
 import torch
 
-from thinwire._base.advice import method_words
+from thinwire.api._arguments import method_specs
 from thinwire.errors import InputError
-from thinwire.methods import ADSP, ASHL, LAGS, ODSGD, SSGD, GTopK, TopK, build_method
-from thinwire.methods._fitting import RULES, Facts, fitted, fitted_line, name_of
+from thinwire.loop.interface import choose_method
+from thinwire.methods import (
+    ADSP,
+    ASHL,
+    LAGS,
+    ODSGD,
+    SAPS,
+    SSGD,
+    Continuous,
+    DiLoCo,
+    GTopK,
+    TopK,
+    build_method,
+)
+from thinwire.methods._fitting import RULES, Facts, fitted, name_of, open_keys
 from thinwire.methods.harm import Cautions
-from thinwire.methods.table import method_from_repr
+from thinwire.methods.table import PAPERS_FORMS, method_from_repr, settings_of
+from thinwire.run.settings import MethodSpec, assign
 
 
 @pytest.mark.parametrize("kind", RULES)
@@ -72,15 +86,93 @@ def test_lr_scale_is_refused_without_local_steps(name, settings):
         build_method(name, settings | {"lr_scale": 2})
 
 
+TRAININGS = [
+    Facts(ranks=ranks, steps=steps, optimizer=optimizer, rate=rate, slow_link=slow_link)
+    for ranks, steps, slow_link in itertools.product((2, 8), (0, 30, 10**6), (False, True))
+    for optimizer, rate in (("SGD", 0), ("AdamW", 0.01), ("AdamW", 9))
+]
+
+
+@pytest.mark.parametrize("kind", RULES)
+def test_a_setting_at_its_suited_value_changes_nothing(kind):
+    for facts in TRAININGS:
+        suited = fitted(kind, facts)
+        for key, value in vars(suited).items():
+            assert fitted(kind, replace(facts, given={key: value})) == suited, (facts, key)
+
+
 @pytest.mark.parametrize(
-    ("kind", "form"),
+    ("kind", "given", "added"),
     [
-        (LAGS, {"density": 0.001, "adaptive": True}),
-        (ODSGD, {"warmup": 200, "local_momentum": 0}),
-        (ADSP, {"check": 60, "commits": 1, "floor": 10}),
+        (GTopK, {"select": "gradients"}, {"density": 0.07, "losses": "kept"}),
+        (SAPS, {"peers": "random"}, {"density": 0.25, "lr_scale": 2.8}),
+        (ADSP, {"local": "accumulate"}, {"commits": 8}),
+        (ADSP, {"density": 1.0}, {"commits": 8, "lr_scale": 2.8}),
+        (Continuous, {"min_steps": 20}, {"lr_scale": 2.8}),
     ],
 )
-def test_the_line_names_the_paper_s_form_and_not_the_defaults(kind, form):
-    facts = Facts(ranks=2, steps=400, optimizer="SGD")
-    words = method_words(name_of(kind), **form)
-    assert fitted_line(fitted(kind, facts), facts).endswith(f"(the paper's form is {words})")
+def test_a_suited_setting_gives_way_where_it_contradicts_a_given_one(kind, given, added):
+    facts = Facts(ranks=8, steps=100, optimizer="AdamW", rate=0.01, slow_link=True, given=given)
+    assert fitted(kind, facts) == kind(**given, **added)
+
+
+def test_diloco_s_other_settings_suit_the_given_ones():
+    def diloco(**given):
+        return fitted(DiLoCo, Facts(ranks=2, steps=400, rate=0.01, given=given))
+
+    assert diloco(site_every=3).every == 6
+    assert (diloco(every=10).outer_momentum, diloco(every=100).outer_momentum) == (0.3, 0)
+    assert diloco(outer_momentum=0.9).lr_scale == 1 < diloco().lr_scale
+
+
+@pytest.mark.parametrize(
+    ("spec", "words"),
+    [
+        ("gtopk:density=2", "density = 2"),
+        ("gtopk:densty=0.1", "did you mean 'density'"),
+        ("gtopk:select=gradients:lr_scale=2", "needs select"),
+        ("gtopk:paper:lr_scale=2", "needs select"),
+        ("diloco:outer_momentum=1", "outer_momentum = 1"),
+        ("diloco:every=0", "every = 0"),
+        ("continuous:paper", "only topk, gtopk.* take :paper"),
+    ],
+)
+def test_a_wrong_setting_is_refused_before_the_training(spec, words):
+    def choose():
+        parsed = MethodSpec.parse(spec)
+        choose_method(parsed.name, parsed.settings)
+
+    with pytest.raises(InputError, match=words):
+        choose()
+
+
+@pytest.mark.parametrize("kind", RULES)
+def test_a_paper_s_form_leaves_nothing_open_to_a_rule(kind):
+    keys = {key for facts in TRAININGS for key in RULES[kind](facts)}
+    assert keys == set(open_keys(kind))
+    assert kind is Continuous or keys <= set(PAPERS_FORMS[name_of(kind)])
+
+
+@pytest.mark.parametrize(
+    ("name", "form"),
+    [
+        ("gtopk", GTopK(density=0.001)),
+        ("LAGS-SGD", LAGS(density=0.001, adaptive=True)),
+        ("odsgd", ODSGD(warmup=200, local_momentum=0)),
+        ("adsp", ADSP(check=60, commits=1, floor=10)),
+        ("ashl", ASHL(variant="released")),
+        ("diloco", DiLoCo(every=500)),
+    ],
+)
+def test_a_paper_s_form_is_not_the_defaults_nor_a_task_s_recipe(name, form):
+    spec = MethodSpec.parse(f"{name}:paper")
+    tuned = settings_of(fitted(type(form), Facts(ranks=4)))
+    recipes = {spec.name: {f"method.{key}": value for key, value in tuned.items()}}
+    assert assign([spec], {}, recipes)[0].method == build_method(f"{name}:paper", {}) == form
+    assert spec.label == f"{spec.name} paper"
+
+
+def test_a_compared_script_gets_an_instance_as_it_is():
+    (text,) = method_specs([GTopK(warmup=5)], for_script=True)
+    facts = Facts(ranks=4, rate=0.01, given=MethodSpec.parse(text).settings)
+    assert fitted(GTopK, facts) == GTopK(warmup=5)

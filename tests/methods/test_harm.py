@@ -94,7 +94,7 @@ def fine_tune(method, **settings):
 
 def three_fine_tunes(rank, size, better):
     with warnings.catch_warnings(record=True, action="always") as caught:
-        losses = fine_tune("ssgd"), fine_tune("diloco", every=30), fine_tune(**better)
+        losses = fine_tune("ssgd"), fine_tune("diloco:paper", every=30), fine_tune(**better)
     return losses, [str(each.message) for each in caught if each.category is SettingsWarning]
 
 

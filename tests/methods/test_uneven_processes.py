@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 import torch
+from class_defaults import pinned
 from simulated_accelerator import simulate_accelerator
 from torch import nn
 
@@ -40,7 +41,7 @@ def own_loop(rank: int, name: str, folder: Path, device: Any = "cpu", logs: bool
     data = torch.randn(3, 9, 5, 4)[rank].to(device)
     model[0].requires_grad_(False)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
-    with tw.distribute(model, optimizer, method=name, **SYNCHRONOUS.get(name, {})):
+    with tw.distribute(model, optimizer, method=name, **pinned(name, SYNCHRONOUS.get(name, {}))):
         for step in range(tw.load(folder).steps, 6 + rank):
             model[0].requires_grad_(step >= 5 and name not in SERVED)
             optimizer.zero_grad()

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 import torch
+from class_defaults import pinned
 from simulated_accelerator import simulate_accelerator
 from torch import nn
 
@@ -52,7 +53,7 @@ def peak(accelerator, kind, batch, optimizer, method, settings):
     sgd = optimizer == "sgd"
     optimizer = torch.optim.SGD(trained, momentum=0.9) if sgd else torch.optim.AdamW(trained)
     if method != "alone":
-        tw.distribute(model, optimizer, method=method, **settings)
+        tw.distribute(model, optimizer, method=method, **pinned(method, settings))
     for _ in range(2):
         optimizer.zero_grad()
         scores = model(x).flatten(0, -2)

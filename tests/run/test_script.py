@@ -16,6 +16,7 @@ from typing import NamedTuple
 import grids
 import pytest
 import torch
+from class_defaults import pinned
 
 from thinwire.cluster import load_cluster
 from thinwire.methods import METHODS, build_method
@@ -183,7 +184,7 @@ def cases() -> list[tuple[str, dict[str, object]]]:
     more = [("ssgd", {"accumulate": 3}), ("localsgd", {"every": 3}), ("lags", {"dense_below": 10})]
     more += [(name, {"density": 0.01}) for name in ("topk", "gtopk", "oktopk")]
     names = [n for n, cls in METHODS.items() if cls.traits.synchronous and n != "alone"]
-    return [*((name, {}) for name in names), *more]
+    return [*((name, {}) for name in names), *((name, pinned(name, own)) for name, own in more)]
 
 
 @pytest.mark.parametrize("size", [2, 3])
@@ -250,7 +251,7 @@ TIMED: dict[str, tuple[str, dict[str, object]]] = {
 def test_the_virtual_time_is_the_program_forms_to_the_nanosecond(tmp_path: Path):
     file = script(tmp_path, OWN_LOOP)
     runs = {
-        key: ["--workers", "3", str(file), name, repr(settings)]
+        key: ["--workers", "3", str(file), name, repr(pinned(name, settings))]
         for key, (name, settings) in TIMED.items()
     }
     done = virtually(tmp_path, runs | {"unlike": [*runs["plain"], "unlike"]})

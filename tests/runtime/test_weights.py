@@ -109,7 +109,7 @@ def test_a_quantised_base_resumes_from_its_digests(bits, tmp_path):
         base = kind(64, 64, bias=False, **({} if bits == 4 else {"has_fp16_weights": False}))
         return nn.Sequential(base.to("cpu"), nn.Linear(64, 2))
 
-    diloco = {"method": "diloco", "every": 2}
+    diloco = {"method": "diloco:paper", "every": 2}
     train(quantised(0), tmp_path, 3, **diloco)
     assert not list(tmp_path.glob("*/frozen.pt"))
     assert list(torch.load(newest(tmp_path))) == ["1.weight", "1.bias"]
@@ -120,7 +120,7 @@ def test_a_quantised_base_resumes_from_its_digests(bits, tmp_path):
 
 
 def loops_on_two_hosts(rank, folder):
-    diloco = {"method": "diloco", "every": 2}
+    diloco = {"method": "diloco:paper", "every": 2}
     train(network(extra=rank), folder, 3, **diloco)
     assert list(torch.load(newest(folder, "frozen.pt"))) == ["1.weight", "1.bias"]
     with pytest.raises(InputError, match=r"other frozen weights.*'0.weight' and 1 more"):

@@ -57,15 +57,19 @@ def cluster_name(cluster: File | Cluster) -> Iterator[str]:
         yield str(file)
 
 
-def method_specs(methods: str | Sequence[str | Method | type[Method]]) -> tuple[str, ...]:
+def method_specs(
+    methods: str | Sequence[str | Method | type[Method]], for_script: bool = False
+) -> tuple[str, ...]:
     if isinstance(methods, str):
         return parse_methods(methods)
-    return tuple(each if isinstance(each, str) else _spec(each) for each in methods)
+    return tuple(each if isinstance(each, str) else _spec(each, for_script) for each in methods)
 
 
-def _spec(method: Method | type[Method]) -> str:
-    """A class or an instance as the command line writes it: the settings that differ."""
+def _spec(method: Method | type[Method], for_script: bool) -> str:
+    """A class or an instance as the command line writes it: the settings that differ, and those
+    that a script would otherwise replace by its own."""
     from thinwire.methods import METHODS, Method
+    from thinwire.methods._fitting import open_keys
 
     cls = method if isinstance(method, type) else type(method)
     if not issubclass(cls, Method):
@@ -73,6 +77,7 @@ def _spec(method: Method | type[Method]) -> str:
     name = next((key for key, known in METHODS.items() if known is cls), "") or class_name(cls)
     fields = () if method is cls else dataclasses.fields(cls)
     changed = [f.name for f in fields if getattr(method, f.name) != f.default]
+    changed += [key for key in open_keys(cls) if for_script and key not in changed]
     return ":".join([name, *(f"{key}={setting_text(getattr(method, key))}" for key in changed)])
 
 

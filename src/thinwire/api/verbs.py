@@ -73,7 +73,7 @@ def compare(
         ThinwireError: every run failed.
     """
     cluster, script = _in_order(cluster, script)
-    names = method_specs(methods)
+    names = method_specs(methods, for_script=bool(script))
     task = class_name(task) if isinstance(task, type) else task
     if not isinstance(task, str):
         raise InputError(f"task = {task!r}: give its class, with the settings as defaults")

@@ -51,14 +51,14 @@ _RESTORE = (
 class ThinwireCallback(Callback):
     """Has a Trainer train by a method, in place of DDP's all-reduce.
 
-        L.Trainer(strategy="ddp", callbacks=[ThinwireCallback(method="auto")])
+        L.Trainer(strategy="ddp", callbacks=[ThinwireCallback()])
 
     The Trainer validates and saves one model that all ranks share, and its checkpoints carry the
     method's state. Weights that are equal on all hosts are never sent. In one process it changes
     nothing. For Fabric, call `tw.ddp_hook` after `setup`.
 
     Args:
-        method: "auto" or another method, as for `tw.ddp_hook`. The default is "gtopk".
+        method: "auto" or another method, as for `tw.ddp_hook`. The default is "auto".
         deadline: seconds that a wait for another rank may take.
         interface: name or address of the network to use.
         settings: the method's own, such as `every=20`.

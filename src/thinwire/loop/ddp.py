@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import Any
 
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from thinwire._base.advice import method_words, worded
 from thinwire._base.observing import tell
 from thinwire.errors import InputError
-from thinwire.loop.auto._bare import is_bare
+from thinwire.loop.auto._suited import given_settings
 from thinwire.loop.base._control import Control
 from thinwire.loop.base._wrappers import (
     ddp_in,
@@ -44,11 +45,12 @@ from thinwire.loop.hooks._script import (
 )
 from thinwire.loop.launch import current_launch
 from thinwire.loop.public import choose_method, distribute, rank, size
-from thinwire.methods import DDP, SSGD, Method
+from thinwire.methods import DDP, SSGD, Auto, Method
+from thinwire.methods._fitting import Facts, fitted, fitted_line
 from thinwire.runtime.frozen import note_origin
 from thinwire.units import format_size
 
-__all__ = ["DDPHook", "HookSettings", "close_hooks", "ddp_hook", "hook_method", "open_hook"]
+__all__ = ["DDPHook", "HookSettings", "close_hooks", "ddp_hook", "open_hook"]
 
 _OPTIONS = inspect.signature(distribute).parameters
 
@@ -68,16 +70,17 @@ def ddp_hook(
     """Replace the all-reduce of a DistributedDataParallel model with `method`.
 
         ddp = DistributedDataParallel(model)
-        tw.ddp_hook(ddp, method="auto")
+        tw.ddp_hook(ddp)
         ...  # the loop as it is
         tw.finish()
 
     Call it on every rank before the first forward pass: after Accelerate's `prepare`, or after
     Fabric's `setup`. In one process it changes nothing.
 
-    `ssgd` exchanges DDP's buckets during the backward pass. So do `topk` and `gtopk` with a
-    `density`, which applies to each bucket. All other methods run as under `distribute`, and take
-    its further arguments. The method's state is saved and loaded with the optimizer's.
+    `ssgd` exchanges DDP's buckets during the backward pass. So do `topk` and `gtopk` where they
+    select from gradients, as in "gtopk:paper"; their `density` then applies to each bucket. All
+    other methods run as under `distribute`, and take its further arguments. The method's state is
+    saved and loaded with the optimizer's.
 
     If one optimizer trains several wrapped models, call it with each; they then share one hook.
     Where no method suits the script, "auto" keeps DDP's exact gradients and says why.
@@ -86,13 +89,13 @@ def ddp_hook(
         model: a DistributedDataParallel model that spans all ranks and has no other communication
             hook, or a module that wraps one.
         method: "auto", a name in `thinwire methods`, `module:Class`, or a method. The default is
-            "gtopk", which is lossy. `--method` on thinwire's command line overrides it.
+            "auto". `--method` on thinwire's command line overrides it.
         deadline: a wait for other ranks fails after a rank has been silent, or no data has moved,
             for this many seconds.
         interface: name or address of the network to use.
         optimizer: an optimizer or a list of them; by default the optimizers that hold the model's
             parameters.
-        settings: the method's settings, such as `density=0.01`.
+        settings: the method's settings, such as `density=0.01`; see `distribute`.
 
     Returns:
         The hook. Inside `with hook.shared():` all ranks have one model. The hook is closed by
@@ -110,7 +113,7 @@ def ddp_hook(
             f"model is a {type(model).__name__}; allowed: a torch.nn.Module. For several models, "
             "call ddp_hook() with each"
         )
-    if (hook := companion_hook(ddp_in(model), asked.method)) is not None:
+    if (hook := companion_hook(ddp_in(model), asked.method, asked.given)) is not None:
         return hook
     optimizers = [optimizer] if isinstance(optimizer, Optimizer) else optimizer or []
     given = list(map(unwrapped, optimizers))
@@ -143,11 +146,6 @@ def _watch_buckets(hook: AbstractHook, wrapped: nn.Module, given: Sequence[Optim
     call_before_training(ddp_in(wrapped) or wrapped, lambda: hook.before_training(), hook.undo)
 
 
-def hook_method(method: str | Method, settings: Mapping[str, Any]) -> Method:
-    """The method that `ddp_hook` would take for these arguments."""
-    return HookSettings.of(method, **settings).method
-
-
 @dataclass(frozen=True)
 class HookSettings:
     """What a hook or a callback was asked for.
@@ -156,13 +154,13 @@ class HookSettings:
         method: the method.
         options: further arguments of `distribute`.
         by_default: whether neither the script nor its launcher has named the method.
-        bare_name: see `AbstractHook`. `method` then has the published settings.
+        given: see `AbstractHook`. `method` then still lacks the settings that suit the training.
     """
 
     method: Method
     options: Mapping[str, Any]
     by_default: bool = False
-    bare_name: str = ""
+    given: Mapping[str, Any] | None = None
 
     @classmethod
     def of(cls, method: str | Method | None, **arguments: Any) -> HookSettings:
@@ -173,24 +171,27 @@ class HookSettings:
         """
         options = {key: arguments.pop(key) for key in list(arguments) if key in _OPTIONS}
         launch = current_launch()
-        method = method or (None if arguments else launch.default)
-        named, settings = launch.method_for(method or "gtopk", arguments)
+        if method is None:
+            _refuse_settings_without_method(arguments)
+        named, settings = launch.method_for(method or "auto", arguments)
         chosen, passes = choose_method(named, settings)
+        given = given_settings(named, settings)
         idle = [key for key in options if key not in ("deadline", "interface")]
         as_buckets = passes == 1 and not idle
         if as_buckets and isinstance(chosen, DDP) and chosen == DDP(compress=chosen.compress):
             # DDP's own buckets and all-reduce, so whatever DDP takes works.
             chosen = SSGD(compress=chosen.compress)
-        if launch.method is not None and by_buckets(chosen):  # they were for the script's method
+        on_buckets = _begins_on_buckets(chosen, given)
+        if launch.method is not None and on_buckets:  # they were for the script's method
             options = {key: value for key, value in options.items() if key not in idle}
-        elif idle and by_buckets(chosen):
+        elif idle and on_buckets:
             raise InputError(
-                f"{idle[0]} has no effect with ssgd, topk and gtopk, which work on DDP's buckets"
+                f"{idle[0]} has no effect with ssgd, or with topk and gtopk on gradients, which "
+                "work on DDP's buckets"
             )
         options |= {"accumulate": passes} if passes > 1 else {}
         by_default = method is None and launch.method is None
-        bare_name = str(named) if is_bare(named, settings) and not by_default else ""
-        return cls(chosen, options, by_default, bare_name)
+        return cls(chosen, options, by_default, given)
 
     def begin(self, wrapped: nn.Module, optimizers: Sequence[Any]) -> AbstractHook:
         """Start the method for a trainer, whose DDP may have left out its first broadcast."""
@@ -247,11 +248,8 @@ class HookSettings:
             note_origin(model, {})  # after DDP's broadcast, random weights are equal too
             if not group_of(ddp).rank():
                 _point_out_frozen(model)
-        if self.by_default and ddp is not None and not group_of(ddp).rank():
-            _point_out_default(self.method)
         compare |= bool(kept)
-        bare_name = "" if ddp is None else self.bare_name
-        if by_buckets(self.method) and not bare_name:
+        if _begins_on_buckets(self.method, self.given):
             if any(model.get_parameter(name).requires_grad for name in kept):
                 raise InputError(
                     worded(
@@ -260,11 +258,39 @@ class HookSettings:
                         f"first forward pass. Take {method_words('auto')}",
                     )
                 )
-            return bucket_hook(self.method, model, ddp, compare, self.options), compare
+            return self._attach_to_buckets(model, ddp, compare), compare
         hook = LoopHook(self.method, model, ddp, self.options)
-        hook.bare_name = bare_name
+        if ddp is not None:
+            hook.given, hook.by_default = self.given, self.by_default
         hook.open()
         return hook, compare
+
+    def _attach_to_buckets(
+        self, model: nn.Module, ddp: DistributedDataParallel | None, compare: bool
+    ) -> AbstractHook:
+        """Buckets are sent before the first step, so the training's length isn't waited for."""
+        if ddp is None or self.given is None:
+            return bucket_hook(self.method, model, ddp, compare, self.options)
+        kind, facts = type(self.method), Facts(ranks=group_of(ddp).size(), given=self.given)
+        hook = bucket_hook(fitted(kind, facts), model, ddp, compare, self.options)
+        hook.given = self.given
+        if line := fitted_line(kind, facts):
+            hook.say(line)
+        return hook
+
+
+def _begins_on_buckets(method: Method, given: Mapping[str, Any] | None) -> bool:
+    """`topk` and `gtopk` select from updates, unless the user has asked for gradients."""
+    return by_buckets(method) and (given is None or "select" in given)
+
+
+def _refuse_settings_without_method(settings: Mapping[str, Any]) -> None:
+    valid = [field.name for field in fields(Auto)]
+    if unknown := [key for key in settings if key not in valid]:
+        raise InputError(
+            f'{unknown[0]} is not a setting of "auto", which is the default method. Name the '
+            'method that it belongs to, as in method="gtopk", density=0.01'
+        )
 
 
 def _hand_over(hook: LoopHook, problem: Unsuited, optimizers: Sequence[Optimizer]) -> AbstractHook:
@@ -273,15 +299,6 @@ def _hand_over(hook: LoopHook, problem: Unsuited, optimizers: Sequence[Optimizer
     (successor,) = fall_back(problem, hook, {hook.model: next(iter(hook.wrappers), None)}, True)
     successor.check_optimizers(optimizers)
     return successor
-
-
-def _point_out_default(method: Method) -> None:
-    tell(
-        f"no method was named, so the default applies: gtopk, which is lossy. Each step exchanges "
-        f"only the largest {100 * getattr(method, 'density', 1):g} % of the gradient, and the rest "
-        'comes later. Pass method="auto" to have one chosen, method="ddp" for exact gradients, or '
-        'method="gtopk" for settings that suit this training'
-    )
 
 
 def _point_out_frozen(model: nn.Module) -> None:

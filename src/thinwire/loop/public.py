@@ -16,9 +16,9 @@ from torch import nn
 
 from thinwire._base.flat import Flat, digest
 from thinwire.errors import InputError
-from thinwire.loop.auto._bare import BareName, facts_of, is_bare
 from thinwire.loop.auto._chooser import Chooser
 from thinwire.loop.auto._merges import MergeCheck
+from thinwire.loop.auto._suited import SuitedSettings, facts_of, given_settings
 from thinwire.loop.base._control import connect_ranks
 from thinwire.loop.core._catching_up import allow_skipping
 from thinwire.loop.core._loop import Loop
@@ -43,7 +43,7 @@ from thinwire.loop.shared._own_loop import keep_one_model
 from thinwire.methods import Auto, Continuous, Method, build_method, load_method
 from thinwire.methods._fitting import RULES, Facts, fitted
 from thinwire.methods.fit import check_optimizer
-from thinwire.methods.table import python_arguments, split_spec
+from thinwire.methods.table import python_arguments, resolve_alias, split_as_typed
 from thinwire.wire.rendezvous import place_from_environment
 from thinwire.wire.virtual.remote import session
 
@@ -158,8 +158,9 @@ def distribute(
         log_every: steps between lines of the record, and between scalars; at least 1.
         settings: the method's settings, such as `every=20`. Methods that send during backward
             (wfbp, lags) take `accumulate`, the number of backward passes before each step. It is 1
-            by default, and they send in the last pass. Without any setting, topk, gtopk, oktopk,
-            lags, saps, odsgd, adsp, ashl and diloco get those that suit the training.
+            by default, and they send in the last pass. For topk, gtopk, oktopk, lags, saps, odsgd,
+            adsp, ashl, diloco and continuous, thinwire adds the other settings that suit the
+            training, and prints them. A name such as "gtopk:paper" gives the paper's form instead.
 
     Returns:
         The same model and optimizer.
@@ -209,10 +210,10 @@ def begin_loops(
         check(model, each)
     given = _DEFAULTS | arguments
     settings = {key: value for key, value in arguments.items() if key not in _DEFAULTS}
-    bare = is_bare(given["method"], settings)
+    own = given_settings(given["method"], settings)
     try:
         for each in optimizers:
-            loops.append(_begin(model, each, bare, **given))
+            loops.append(_begin(model, each, own, **given))
     except BaseException as error:
         end_loops(loops, error)
         raise
@@ -226,10 +227,9 @@ def begin_loops(
         chooser = Chooser(loops, method, merge_checks, given["clipping"], given["non_finite"])
         for loop in loops:
             loop.chooser = chooser
-    if bare:
-        fitting = BareName(
-            loops, lambda method: rules_for(method, 1, given["clipping"], given["non_finite"])
-        )
+    if own is not None:
+        rules = settings.get("accumulate", 1), given["clipping"], given["non_finite"]
+        fitting = SuitedSettings(loops, own, lambda method: rules_for(method, *rules))
         for loop in loops:
             loop.fitting = fitting
     if (first := loops[0]).comm.size > 1 and type(first.method) in RULES:
@@ -244,7 +244,7 @@ def _exchanged() -> list[nn.Parameter]:
 def _begin(
     model: nn.Module,
     optimizer: torch.optim.Optimizer,
-    bare: bool,
+    given: Mapping[str, Any] | None,
     /,
     *,
     method: str | Method,
@@ -260,8 +260,8 @@ def _begin(
 ) -> Loop:
     wanted = asked(*map(settings.pop, ("record", "tensorboard", "progress", "log_every")))
     chosen, accumulate = choose_method(method, settings)
-    if bare:
-        chosen = fitted(type(chosen), Facts(ranks=size()))
+    if given is not None:
+        chosen = fitted(type(chosen), Facts(ranks=size(), given=given))
     check_method(chosen, model, size())
     if samples is not None:
         _check_samples(samples, chosen)
@@ -278,14 +278,16 @@ def _begin(
     flat.sparse |= sparse_parameters(model, optimizer)
     expected = _expected(chosen, name, seed, optimizer, flat)
     expected |= {f.name: str(getattr(rules, f.name)) for f in fields(rules)}
+    if given:  # equal methods now may still be settled differently
+        expected["given settings"] = ", ".join(sorted(given))
     if wanted.record is not None:
         expected["record"] = "yes"  # all ranks report at the end, or none
     options = {"deadline": deadline, "warn_after": warn_after, "interface": interface}
     comm = connect_ranks(chosen, flat.params_P.numel(), expected, options)
     loop = Loop(chosen, model, optimizer, flat, comm, seed, rules)
     loop.samples = samples
-    # A single rank keeps the published settings, but its server must wait for a checkpoint's.
-    loop.is_settled = not bare or (comm.size == 1 and not chosen.num_servers)
+    # A single rank keeps the defaults, but its server must wait for a checkpoint's settings.
+    loop.is_settled = given is None or (comm.size == 1 and not chosen.num_servers)
     try:
         if type(chosen) in RULES:
             loop.cautions.facts = facts_of(model, [optimizer], comm.size)
@@ -330,11 +332,14 @@ def _start_journal(
 
 
 def choose_method(method: str | Method, settings: Mapping[str, Any]) -> tuple[Method, int]:
-    """The method, and the backward passes before each step where it must know them."""
+    """The method, and the backward passes before each step where it must know them.
+
+    The method doesn't have the settings that suit the training yet, unless a given one needs them.
+    """
     if isinstance(method, str) and "=" in method:
         raise InputError(
             f"method = {method!r}: pass settings as keyword arguments: distribute(..., "
-            f"{python_arguments(*split_spec(method))})"
+            f"{python_arguments(*split_as_typed(method))})"
         )
     cls = load_method(method) if isinstance(method, str) else type(method)
     passes = 1
@@ -344,6 +349,9 @@ def choose_method(method: str | Method, settings: Mapping[str, Any]) -> tuple[Me
         if not isinstance(passes, int) or passes < 1:
             raise InputError(f"accumulate = {passes!r}: a number of backward passes, at least 1")
     if isinstance(method, str):
+        method, settings = resolve_alias(method, settings)
+        if (given := given_settings(method, settings)) is not None:
+            return fitted(cls, Facts(ranks=1, given=given)), passes
         return build_method(method, settings), passes
     if settings:
         raise InputError(

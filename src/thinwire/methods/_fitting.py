@@ -1,4 +1,6 @@
-"""The settings that suit a training: a bare name takes them, and a warning advises them.
+"""The settings that suit a training: a script takes them, and a warning advises them.
+
+A setting of the user's overrides only itself. The rule adds all others that go together with it.
 
 The papers' settings are for tens of thousands of SGD steps on 16 or 32 workers. Most scripts have
 AdamW, a thousand steps and a few ranks. In such a short training, or one of unknown length, a
@@ -8,12 +10,15 @@ Longer trainings exchange less. The numbers were chosen with benchmarks/choosing
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import math
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
 from typing import Any, TypeAlias
 
 from thinwire._base.advice import method_words
+from thinwire.errors import InputError
 from thinwire.methods.adsp import ADSP
 from thinwire.methods.ashl import ASHL
 from thinwire.methods.base import Method
@@ -23,8 +28,9 @@ from thinwire.methods.gtopk import GTopK
 from thinwire.methods.lags import LAGS
 from thinwire.methods.odsgd import ODSGD
 from thinwire.methods.oktopk import OkTopk
+from thinwire.methods.rounds import check_outer
 from thinwire.methods.saps import SAPS
-from thinwire.methods.table import METHODS
+from thinwire.methods.table import METHODS, PAPERS_FORMS, convert_settings
 from thinwire.methods.topk import TopK
 
 Settings: TypeAlias = dict[str, Any]
@@ -67,6 +73,7 @@ class Facts:
         embeddings: whether nearly all trained weights are rows of which a batch uses few.
         on_buckets: whether the script allows only a method on DDP's buckets.
         slow_link: see `is_slow_link`. A script times its link only for `FOLLOW_LINK`.
+        given: the settings that the user has given, in their fields' types.
     """
 
     ranks: int
@@ -76,6 +83,7 @@ class Facts:
     embeddings: bool = False
     on_buckets: bool = False
     slow_link: bool = False
+    given: Mapping[str, Any] = field(default_factory=dict)
 
     @property
     def saving(self) -> float:
@@ -165,9 +173,15 @@ def _ashl(facts: Facts) -> Settings:
 
 
 def _diloco(facts: Facts) -> Settings:
+    """The outer step must suit the user's rounds, and `lr_scale` the user's outer step."""
+    given = facts.given
     every = min(round(4 * facts.saving), _LONGEST_ROUND)
+    site_every = max(given.get("site_every", 1), 1)
+    every = given.get("every") or site_every * math.ceil(every / site_every)
     outer = outer_settings(facts.steps / every or math.inf, facts.headroom)
+    outer = {key: given.get(key, value) for key, value in outer.items()}
     bits = {"up": "int8"} | ({"down": "int8"} if facts.ranks > 2 else {})
+    check_outer(**outer)  # before it is divided by
     gain = outer["outer_lr"] / (1 - outer["outer_momentum"])
     return {"every": every} | outer | bits | _lr_scale(facts, gain)
 
@@ -202,29 +216,61 @@ RULES: dict[type[Method], Callable[[Facts], Settings]] = {
     DiLoCo: _diloco,
     Continuous: _continuous,
 }
-"""For two ranks or more. Each gives at least one setting, or its line would be a bare name."""
-
-PAPERS_FORMS: dict[type[Method], Settings] = {
-    TopK: {"density": 0.01},
-    GTopK: {"density": 0.001},
-    OkTopk: {"density": 0.01},
-    LAGS: {"density": 0.001, "adaptive": True},
-    SAPS: {"density": 0.01},
-    ODSGD: {"warmup": 200, "local_momentum": 0},
-    ADSP: {"check": 60, "commits": 1, "floor": 10},
-    ASHL: {"variant": "released"},
-    DiLoCo: {"every": 500},
-}
-"""The settings that give each method as it was published, with the authors' code where the paper
-leaves one open. The classes' defaults suit shorter trainings."""
+"""For two ranks or more."""
 
 FOLLOW_LINK = (ADSP, ASHL)
 """The methods whose rules read `Facts.slow_link`."""
 
 
 def fitted(kind: type[Method], facts: Facts) -> Method:
-    """The method with the settings of its rule. A single rank keeps the published ones."""
-    return kind(**RULES[kind](facts)) if facts.ranks > 1 else kind()
+    """The method with the user's settings, and those of its rule that go together with them.
+
+    A single rank exchanges nothing, so it gets only what the user's settings need.
+
+    >>> from thinwire.methods.table import settings_of
+    >>> settings_of(fitted(TopK, Facts(ranks=2, rate=0.01, given={"warmup": 5})))
+    {'density': 0.07, 'warmup': 5, 'select': 'updates', 'lr_scale': 1.4}
+    >>> settings_of(fitted(TopK, Facts(ranks=2, rate=0.01, given={"select": "gradients"})))
+    {'density': 0.07}
+    >>> settings_of(fitted(TopK, Facts(ranks=1, given={"lr_scale": 2.0})))
+    {'select': 'updates', 'lr_scale': 2.0}
+
+    Raises:
+        InputError: a given setting is out of its range, or contradicts another.
+    """
+    return convert_settings(kind, name_of(kind), {**facts.given, **_added(kind, facts)})
+
+
+def _added(kind: type[Method], facts: Facts) -> Settings:
+    """The classes know which settings exclude each other, so each choice is put to them."""
+    rule = RULES[kind](replace(facts, ranks=max(facts.ranks, 2)))
+    rule = {key: value for key, value in rule.items() if key not in facts.given}
+    counts = range(len(rule), -1, -1) if facts.ranks > 1 else range(len(rule) + 1)
+    for count in counts:
+        for added in map(dict, itertools.combinations(rule.items(), count)):
+            with contextlib.suppress(InputError):
+                kind(**facts.given, **added)
+                return added
+    return {}  # the user's own settings are wrong
+
+
+def open_keys(kind: type[Method]) -> list[str]:
+    """All settings that the method's rule may add; none without a rule.
+
+    >>> open_keys(GTopK)
+    ['density', 'select', 'lr_scale', 'losses']
+    """
+    if kind not in RULES:
+        return []
+    by_adam, by_sgd = Facts(ranks=8, rate=0.01), Facts(ranks=8, optimizer="SGD", slow_link=True)
+    return list(RULES[kind](by_adam) | RULES[kind](by_sgd))
+
+
+def has_settings(method: Method, given: Mapping[str, Any]) -> bool:
+    """Whether a checkpoint's method has all the settings that the user gives now."""
+    # Under pace="auto", a training may have changed to steps by speed.
+    fixed = {key: value for key, value in given.items() if (key, value) != ("pace", "auto")}
+    return all(getattr(method, key) == value for key, value in fixed.items())
 
 
 def steps_needed(kind: type[Method], facts: Facts) -> int:
@@ -243,18 +289,20 @@ def name_of(kind: type[Method]) -> str:
     return next(name for name, each in METHODS.items() if each is kind)
 
 
-def fitted_line(method: Method, facts: Facts) -> str:
-    """Tells the user what a bare name has become."""
-    kind = type(method)
-    name, settings = name_of(kind), RULES[kind](facts)
+def fitted_line(kind: type[Method], facts: Facts) -> str:
+    """Tells the user which settings the method runs with; "" if the rule adds none."""
+    name, added = name_of(kind), _added(kind, facts)
+    if not added:
+        return ""
     length = f"a schedule of {facts.steps} steps or epochs" if facts.steps else "an unknown length"
-    ranks = f"{facts.ranks} ranks on a slow link" if facts.slow_link else f"{facts.ranks} ranks"
+    ranks = f"{facts.ranks} ranks" if facts.ranks > 1 else "one rank"
+    ranks += " on a slow link" if facts.slow_link else ""
     training = ", ".join(filter(None, [facts.optimizer, f"{ranks} and {length}"]))
-    words, form = method_words(name, **settings), PAPERS_FORMS.get(kind)
-    remark = f" (the paper's form is {method_words(name, **form)})" if form else ""
+    words, paper = method_words(name, **facts.given, **added), method_words(f"{name}:paper")
+    remark = f" (the paper's form is {paper})" if name in PAPERS_FORMS else ""
     return f"for {training}, {name} runs as {words}{remark}"
 
 
 def resumed_line(method: Method) -> str:
-    """Tells the user that a bare name keeps the settings of a checkpoint."""
+    """Tells the user that the settings are those of a checkpoint."""
     return f"{name_of(type(method))} resumes with the checkpoint's settings, {method}"

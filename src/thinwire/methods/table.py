@@ -117,6 +117,36 @@ _ALIASES: dict[str, tuple[str, dict[str, Any]]] = {
 }
 """The papers' names that differ from ours by more than capitals and hyphens."""
 
+_ON_GRADIENTS = {"select": "gradients", "lr_scale": 1.0}
+_DENSE_REPLIES = {"down": "none", "lr_scale": 1.0}
+
+PAPERS_FORMS: dict[str, dict[str, Any]] = {
+    "topk": {"density": 0.01, **_ON_GRADIENTS},
+    "gtopk": {"density": 0.001, "losses": "paper", **_ON_GRADIENTS},
+    "oktopk": {"density": 0.01, **_ON_GRADIENTS},
+    "lags": {"density": 0.001, "adaptive": True, **_ON_GRADIENTS},
+    "saps": {"density": 0.01, "measure": 0, "lr_scale": 1.0},
+    "odsgd": {"warmup": 200, "local_momentum": 0, "shards": 1},
+    "adsp": {"check": 60, "commits": 1, "floor": 10, "density": 1.0, **_DENSE_REPLIES},
+    "ashl": {
+        "variant": "released",
+        "coarse": 8,
+        "fine": 2,
+        "coarse_density": 1.0,
+        **_DENSE_REPLIES,
+    },
+    "diloco": {
+        "every": 500,
+        "outer_lr": 0.7,
+        "outer_momentum": 0.9,
+        "up": "none",
+        **_DENSE_REPLIES,
+    },
+}
+"""What `NAME:paper` stands for: each method as it was published, with the authors' code where the
+paper leaves a setting open. A form names all that its method's rule in `_fitting.py` may set, so
+that a script adds nothing to it."""
+
 _COMMANDS = {
     "sazd": "thinwire share --hosts 4 --coded {script}",
     "fedcv": "thinwire fed train FOLDER",
@@ -131,14 +161,28 @@ def plain_name(name: str) -> str:
 
 
 def resolve_alias(name: str, settings: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
-    """Our name and settings for a method that is spelled as in its paper; any other is unchanged.
+    """Our name and settings for `NAME:paper`, and for a method that is spelled as in its paper.
+    Any other is unchanged.
 
     >>> resolve_alias("gTop-k", {}), resolve_alias("mg-wfbp", {"at_once": 1})
     (('gtopk', {}), ('wfbp', {'groups': 'merged', 'at_once': 1}))
+    >>> resolve_alias("topk:paper", {"density": 0.1})
+    ('topk', {'density': 0.1, 'select': 'gradients', 'lr_scale': 1.0})
+
+    Raises:
+        InputError: `:paper` follows a name that has no such form.
     """
-    plain = plain_name(name)
-    name, implied = _ALIASES.get(plain, (plain if plain in METHODS else name, {}))
-    return name, {**implied, **settings}
+    stem = name.removesuffix(":paper")
+    plain = plain_name(stem)
+    ours, implied = _ALIASES.get(plain, (plain if plain in METHODS else stem, {}))
+    if stem == name:
+        return ours, {**implied, **settings}
+    if ours not in PAPERS_FORMS:
+        raise InputError(
+            f"method = {name!r}: only {', '.join(PAPERS_FORMS)} take :paper. For any other "
+            "method, write the settings that you want"
+        )
+    return ours, {**implied, **PAPERS_FORMS[ours], **settings}
 
 
 def refuse_other_system(name: str, script: str = "train.py") -> None:
@@ -163,9 +207,18 @@ def python_arguments(name: str, settings: Mapping[str, Any]) -> str:
 
 def split_spec(text: str) -> tuple[str, dict[str, Any]]:
     """The name and the settings of the command line's form, such as `ssgd:accumulate=8`."""
+    return resolve_alias(*split_as_typed(text))
+
+
+def split_as_typed(text: str) -> tuple[str, dict[str, Any]]:
+    """`split_spec` without the settings that the name stands for.
+
+    >>> split_as_typed("gtopk:paper:warmup=5")
+    ('gtopk:paper', {'warmup': 5})
+    """
     parts = text.strip().split(":")
     name = ":".join(part for part in parts if "=" not in part)
-    return resolve_alias(name, dict(parse_assignment(part) for part in parts if "=" in part))
+    return name, dict(parse_assignment(part) for part in parts if "=" in part)
 
 
 def parse_assignment(text: str) -> tuple[str, Any]:
@@ -193,11 +246,11 @@ def load_method(name: str) -> type[Method]:
     if "=" in name:
         raise InputError(
             f"method = {name!r}: in Python, pass settings as keyword arguments, as in "
-            f"{python_arguments(*split_spec(name))}"
+            f"{python_arguments(*split_as_typed(name))}"
         )
+    name, _ = resolve_alias(name, {})
     if ":" not in name:
         refuse_other_system(name)
-        name, _ = resolve_alias(name, {})
         named = {**METHODS, "auto": Auto}
         if name not in named:
             raise InputError(f"method = {name!r}: {nearest(name, named)}, or module:Class")
@@ -277,7 +330,17 @@ def convert_settings(cls: type[T], group: str, values: Mapping[str, Any]) -> T:
     Raises:
         InputError: an unknown key, a value of a wrong kind or out of its range; names both.
     """
-    valid = [f.name for f in dataclasses.fields(cls)]  # pyright: ignore[reportArgumentType]
+    converted = convert_values(cls, group, values)
+    try:
+        return cls(**converted)
+    except ValueError as error:
+        text = str(error)
+        raise InputError(text if text.startswith(f"{group}.") else f"{group}: {text}") from error
+
+
+def convert_values(cls: type, group: str, values: Mapping[str, Any]) -> dict[str, Any]:
+    """The values of `convert_settings` in their fields' types. Their ranges aren't checked."""
+    valid = [f.name for f in dataclasses.fields(cls)]
     hints = typing.get_type_hints(cls, include_extras=True)
     converted = {}
     for key, value in values.items():
@@ -289,11 +352,7 @@ def convert_settings(cls: type[T], group: str, values: Mapping[str, Any]) -> T:
         except msgspec.ValidationError as error:
             needed = _needed(hints[key]) or str(error)
             raise InputError(f"{group}.{key} = {value!r}: {needed}") from error
-    try:
-        return cls(**converted)
-    except ValueError as error:
-        text = str(error)
-        raise InputError(text if text.startswith(f"{group}.") else f"{group}: {text}") from error
+    return converted
 
 
 def _needed(hint: Any) -> str:

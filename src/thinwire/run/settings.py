@@ -14,7 +14,13 @@ from thinwire._base.parts import parse_parts
 from thinwire.errors import InputError, check_choices, nearest
 from thinwire.methods import METHODS, Method, build_method
 from thinwire.methods.fit import check_collectives, check_optimizer
-from thinwire.methods.table import convert_settings, parse_assignment, split_spec
+from thinwire.methods.table import (
+    PAPERS_FORMS,
+    convert_settings,
+    parse_assignment,
+    split_as_typed,
+    split_spec,
+)
 
 _REAL_ONLY = ("collectives", "deadline", "warn_after", "emulate")
 _VIRTUAL_ONLY = ("link_model",)
@@ -133,11 +139,13 @@ class MethodSpec:
 
     Args:
         name: a key of METHODS or `module:Class`.
-        settings: its settings as given.
+        settings: its settings as given, with those that `NAME:paper` stands for.
+        is_paper: whether it was written as `NAME:paper`.
     """
 
     name: str
     settings: Mapping[str, Any] = field(default_factory=dict)
+    is_paper: bool = False
 
     @staticmethod
     def parse(text: str) -> MethodSpec:
@@ -151,12 +159,20 @@ class MethodSpec:
         name, settings = split_spec(text)
         if not name.strip(": "):
             raise InputError(f"method {text!r}: a name is needed, as in ssgd:accumulate=8")
-        return MethodSpec(name=name, settings=settings)
+        is_paper = split_as_typed(text)[0].endswith(":paper")
+        return MethodSpec(name=name, settings=settings, is_paper=is_paper)
 
     @property
     def label(self) -> str:
-        """What tables call it."""
-        return " ".join([self.name, *(f"{k}={v}" for k, v in self.settings.items())])
+        """What tables call it.
+
+        >>> MethodSpec.parse("gtopk:paper:density=0.1").label
+        'gtopk paper density=0.1'
+        """
+        name = f"{self.name} paper" if self.is_paper else self.name
+        implied = PAPERS_FORMS[self.name].items() if self.is_paper else ()
+        own = (f"{k}={v}" for k, v in self.settings.items() if (k, v) not in implied)
+        return " ".join([name, *own])
 
     def build(self) -> Method:
         """The method itself; raises InputError."""

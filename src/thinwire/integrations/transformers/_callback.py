@@ -51,15 +51,15 @@ _PREPARED = "_thinwire_prepared"
 class ThinwireCallback(TrainerCallback):
     """Has a Trainer train by a method, in place of DDP's all-reduce.
 
-        Trainer(model, args, train_dataset=data, callbacks=[ThinwireCallback(method="auto")])
+        Trainer(model, args, train_dataset=data, callbacks=[ThinwireCallback()])
 
     The Trainer evaluates and saves one model that all ranks share, and its checkpoints carry the
     method's state. Weights that are equal on all hosts are never sent. In one process it changes
     nothing.
 
     Args:
-        method: "auto" or another method, as for `tw.ddp_hook`. The default is "gtopk", and
-            "auto" under `thinwire serve`. A launcher's `--method` takes its place.
+        method: "auto" or another method, as for `tw.ddp_hook`. The default is "auto". A
+            launcher's `--method` takes its place.
         deadline: seconds that a wait for another rank may take.
         interface: name or address of the network to use.
         settings: the method's own, such as `every=20`.

@@ -541,7 +541,7 @@ def _endpoints() -> list[Comm]:
 
 
 def _fitted(situation: Situation) -> Method:
-    """`continuous` with the settings of its bare name, and fragments that suit the link."""
+    """`continuous` with the settings that suit the training, and fragments that suit the link."""
     facts = Facts(
         ranks=len(situation.step_times),
         steps=situation.steps or 0,

@@ -153,7 +153,7 @@ class Loop:
         decisions: what the ranks settle together before a step, such as skipping it.
         join: tells a rank whose loop has ended of the others' steps; None where none waits.
         chooser: switches the method under `auto`, or the pace under `continuous`; otherwise None.
-        fitting: settles the method of a bare name; otherwise None.
+        fitting: settles the settings that suit the training; otherwise None.
         is_settled: whether the method has its settings, and may begin its first step.
         cautions: warns of settings that harm the training.
         journal: takes the lines of the record and the progress display; None without either.
@@ -370,7 +370,7 @@ class Loop:
             self.chooser.before_step()
 
     def adopt(self, saved: str, size: int, steps: int) -> None:
-        """Let `auto` or a bare name take the method of a checkpoint; see `Choosing`."""
+        """Let `auto` or `fitting` take the method of a checkpoint; see `Choosing`."""
         if self.fitting is not None:
             self.fitting.adopt(saved)
         if self.chooser is not None:

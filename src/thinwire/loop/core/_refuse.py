@@ -41,7 +41,7 @@ class Unsuited(InputError):
 
 
 class SavedOnBuckets(Unsuited):
-    """A bare name has begun as a loop, and its checkpoint is of the form on DDP's buckets.
+    """A hook has begun as a loop, and its checkpoint is of a method on DDP's buckets.
 
     Attributes:
         method: the checkpoint's method.

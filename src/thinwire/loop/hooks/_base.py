@@ -24,9 +24,11 @@ from thinwire.loop.core._running import at_exit, running
 from thinwire.loop.observer._model_hooks import members
 from thinwire.loop.record._journal import Journal, Values, say
 from thinwire.loop.shared._files import end_last_watch
-from thinwire.methods import SSGD, Continuous, Method
+from thinwire.methods import SSGD, Continuous, GTopK, Method, TopK
+from thinwire.methods._fitting import has_settings
 from thinwire.methods.auto import chooses_pace
 from thinwire.methods.harm import Cautions
+from thinwire.methods.table import method_from_repr
 
 _FORMAT = 1
 
@@ -61,7 +63,8 @@ class AbstractHook(ABC):
         loops: the loops that run the method, one per optimizer; none if it works on buckets.
         model: the module inside the wrappers.
         length: steps of the whole training, where the method works on buckets; 0 if unknown.
-        bare_name: the method's name, if it has no settings and gets those that suit the training.
+        given: the user's settings, if those that suit the training are added; otherwise None.
+        by_default: whether no method was named, so that a checkpoint's on buckets may be taken.
         goes_by_speed: whether the method that was asked for gives faster ranks more work.
         is_on_buckets: whether it exchanges DDP's buckets, and so has no loops.
         comm: this rank's endpoint; its `meter` counts what is sent.
@@ -83,7 +86,8 @@ class AbstractHook(ABC):
         self._method, self._ddp, self._options = method, ddp, dict(options or {})
         self.loops: list[Loop] = []
         self.journal: Journal | None = None
-        self.bare_name = ""
+        self.given: Mapping[str, Any] | None = None
+        self.by_default = False
         self.goes_by_speed = method.follows_speed or chooses_pace(method)
         self.model, self.length = model, 0
         self.before_training: Callable[[], None] = lambda: None
@@ -201,15 +205,18 @@ class AbstractHook(ABC):
             InputError: a later version wrote the state.
             SavedOnBuckets: another hook must resume it.
         """
-        if not self.stateful:
+        if not (self.stateful or self.by_default):
             return
         rank, control = self.comm.rank, Control(self.comm)
         first = parts[min(parts)] if parts else None
-        if self.bare_name or (self.loops and self.loops[0].chooser is not None):
+        has_chooser = bool(self.loops) and self.loops[0].chooser is not None
+        if self.given is not None or self.by_default or has_chooser:
             saved = first and [first["method"], first["size"], first["state"][0]["steps"]]
             # Rank 0's counts also if a rank has none, as after the run went on without that rank.
             if choice := control.share(saved, "saved method")[0]:
                 self._adopt(*choice)
+        if not self.stateful:  # it keeps DDP's exact gradients
+            return
         whole = rank in parts and parts[rank]["size"] == self.comm.size
         objection = next(self._objections(first), "")
         done = steps if objection or first is None else first["state"][0]["steps"]
@@ -232,6 +239,17 @@ class AbstractHook(ABC):
                 self._warn(text)
             elif rank == 0:
                 explain(text)
+
+    def _saved_on_buckets(self, saved: str) -> Method | None:
+        """A checkpoint's method, if that works on buckets and this hook may resume with it."""
+        if self.by_default:
+            kinds = [TopK, GTopK]
+        else:
+            kinds = [] if self.given is None else [type(self._method)]
+        method = method_from_repr(saved, kinds)
+        if not isinstance(method, TopK | GTopK) or method.select != "gradients":
+            return None
+        return method if has_settings(method, self.given or {}) else None
 
     def _objections(self, part: Part | None) -> Iterator[str]:
         if part is None:

@@ -36,7 +36,7 @@ from thinwire.compress.rounding import sum_in_16_bits
 from thinwire.compress.warmup import num_warmed
 from thinwire.errors import InputError, NonFiniteError, ThinwireError
 from thinwire.loop import public
-from thinwire.loop.auto._bare import facts_of
+from thinwire.loop.auto._suited import facts_of
 from thinwire.loop.base._control import Control, LoopComm, connect_ranks, disconnect
 from thinwire.loop.base._equalize import compare_models, send_missing
 from thinwire.loop.base._wrappers import group_of, ranks_of
@@ -52,7 +52,6 @@ from thinwire.loop.record._journal import Training, Values, asked
 from thinwire.loop.record._start import start_journal
 from thinwire.methods import SSGD, GTopK, Method, TopK
 from thinwire.methods._fitting import resumed_line
-from thinwire.methods.table import method_from_repr
 from thinwire.wire._waiting import waits_for_ranks
 from thinwire.wire.base import Comm, Task
 from thinwire.wire.sockets import SocketComm
@@ -416,7 +415,8 @@ class DDPHook(AbstractHook):
             return
         if self.stateful:
             facts = facts_of(self.model, optimizers, self.comm.size)
-            self.cautions.facts = replace(facts, on_buckets=bool(self.bare_name))
+            has_fallen_back = self.given is not None and "select" not in self.given
+            self.cautions.facts = replace(facts, on_buckets=has_fallen_back)
             self.cautions.optimizers(optimizers)
         if self.stateful or current_launch().record is not None:
             self._find_length(optimizers[0])
@@ -441,8 +441,8 @@ class DDPHook(AbstractHook):
         self.undo.callback(optimizer.register_step_post_hook(after_step).remove)
 
     def _adopt(self, saved: str, size: int, steps: int) -> None:
-        method = method_from_repr(saved, [type(self.method)])
-        if method is not None and method != self.method and by_buckets(method):
+        method = self._saved_on_buckets(saved)
+        if method is not None and method != self.method:
             self._method = method
             self.cautions.follow(method)
             if self.comm.rank == 0:

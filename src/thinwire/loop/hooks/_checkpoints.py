@@ -299,7 +299,7 @@ class ScriptCheckpoints:
     def _embed(self, optimizer: Optimizer, state: dict[str, Any]) -> None:
         """In the first parameter group, whose keys `load_state_dict` keeps: so it doesn't matter
         whether a script loads before or after its `ddp_hook`."""
-        if self._trained and not asked_by_thinwire():
+        if self._trained and self._hook.stateful and not asked_by_thinwire():
             parts, self._saving = self._saving, None
             if parts is None:
                 self._hook.before_saving()
@@ -327,7 +327,7 @@ class ScriptCheckpoints:
             except SavedOnBuckets:
                 self._optimizer.param_groups[0][self._key] = parts  # for the next hook
                 raise
-        elif lacks and self._hook.comm.rank == 0:
+        elif lacks and self._hook.stateful and self._hook.comm.rank == 0:
             advice = worded(
                 code=". If this run resumes, load its checkpoint after tw.ddp_hook()", flags=""
             )

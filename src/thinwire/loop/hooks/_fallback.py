@@ -1,8 +1,8 @@
 """What a script under DDP may do that no method can follow, and what happens then.
 
 Every such check raises `Unsuited`. `fall_back` is the one place that handles it: `auto` keeps
-DDP's exact gradients and says why, a bare `topk` or `gtopk` takes its form on DDP's buckets, and
-any other method is refused.
+DDP's exact gradients and says why, `topk` and `gtopk` take their form on DDP's buckets if the
+user's settings allow that, and any other method is refused.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from thinwire.loop.hooks._buckets import bucket_hook, has_other_hook
 from thinwire.loop.hooks._muted import LoopHook
 from thinwire.loop.public import rank, size
 from thinwire.methods import SSGD, Auto, Method
-from thinwire.methods._fitting import Facts, fitted, fitted_line, resumed_line
+from thinwire.methods._fitting import Facts, fitted, fitted_line, name_of, resumed_line
 
 COMMUNICATES = "the optimizer exchanges its updates by torch.distributed itself"
 NO_OPTIMIZER = "no optimizer of torch.optim holds the model's parameters"
@@ -139,7 +139,7 @@ def fall_back(
     """
     method, options = hook.asked, hook.options
     network = {key: options[key] for key in ("deadline", "interface") if key in options}
-    if hook.may_use_buckets:
+    if hook.may_use_buckets or isinstance(problem, SavedOnBuckets):
         return _use_buckets(problem, hook, models, compare, network)
     first = next(iter(models.values()))
     if first is not None:  # a single process trains as without thinwire, whatever the method
@@ -152,6 +152,7 @@ def fall_back(
         sends = ddp is not None and whole_world and not has_other_hook(ddp)
         hooks.append(hook_of(model) or bucket_hook(SSGD(), model, ddp, False, network, sends))
         hooks[-1].goes_by_speed = hook.goes_by_speed
+        hooks[-1].by_default = hook.by_default and sends
         if compare and whole_world:
             ignored = getattr(model, DDP_IGNORED, ())
             weights = {name: x for name, x in named_weights(model) if name not in ignored}
@@ -166,20 +167,22 @@ def _use_buckets(
     compare: bool,
     network: Mapping[str, Any],
 ) -> list[AbstractHook]:
-    """`fall_back` for a bare name."""
+    """`fall_back` for `topk` and `gtopk`."""
     with ranks_of(next(iter(models.values()))):
-        facts = Facts(ranks=size(), on_buckets=True)
+        facts = Facts(ranks=size(), on_buckets=True, given=hook.given or {})
     if isinstance(problem, SavedOnBuckets):
         method = problem.method
         line = resumed_line(method)
     else:
-        method = fitted(type(hook.asked), facts)
-        line = f"{fitted_line(method, facts)}. It can't select from updates: {problem.reason}"
+        kind = type(hook.asked)
+        method = fitted(kind, facts)
+        line = fitted_line(kind, facts) or f"{name_of(kind)} selects from gradients"
+        line += f". It can't select from updates: {problem.reason}"
     hooks = []
     for model, ddp in models.items():
         if (successor := hook_of(model)) is None:
             successor = bucket_hook(method, model, ddp, compare, network)
-            successor.bare_name = "" if isinstance(problem, SavedOnBuckets) else hook.bare_name
+            successor.given = None if isinstance(problem, SavedOnBuckets) else hook.given
             if successor.journal is not None:
                 successor.journal.note(line)
         hooks.append(successor)

@@ -27,7 +27,7 @@ from thinwire.loop.record._journal import Values
 from thinwire.loop.shared._files import watch_files
 from thinwire.loop.shared._sharing import Sharing
 from thinwire.methods import Alone, Method
-from thinwire.methods.table import method_from_repr
+from thinwire.methods._fitting import name_of
 
 
 class LoopHook(AbstractHook):
@@ -77,8 +77,8 @@ class LoopHook(AbstractHook):
 
     @property
     def may_use_buckets(self) -> bool:
-        """Whether the method is a bare name that also has a form on DDP's buckets."""
-        return bool(self.bare_name) and by_buckets(self.asked)
+        """Whether the user's settings allow a form of the method on DDP's buckets."""
+        return self.given is not None and by_buckets(self.asked)
 
     @property
     def options(self) -> Mapping[str, Any]:
@@ -96,8 +96,9 @@ class LoopHook(AbstractHook):
         before_meeting()
         try:
             with ranks_of(self._ddp):
-                method = self.bare_name or self.asked
-                self.loops = begin_loops(self.model, optimizers, method=method, **self._options)
+                method = self.asked if self.given is None else name_of(type(self.asked))
+                arguments = {"method": method, **(self.given or {}), **self._options}
+                self.loops = begin_loops(self.model, optimizers, **arguments)
         except BaseException as error:
             self.leave(error)
             raise
@@ -203,10 +204,8 @@ class LoopHook(AbstractHook):
         return states
 
     def _adopt(self, saved: str, size: int, steps: int) -> None:
-        if self.may_use_buckets:
-            method = method_from_repr(saved, [type(self.asked)])
-            if method is not None and by_buckets(method):
-                raise SavedOnBuckets(method)
+        if (method := self._saved_on_buckets(saved)) is not None:
+            raise SavedOnBuckets(method)
         self.loops[0].adopt(saved, size, steps)
 
     def _restore(self, own: Any, first: Any, steps: int) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from torch import nn
@@ -37,13 +37,15 @@ from thinwire.methods import Auto, Method
 _MAX_RETURNS = 2
 """Times that a replaced optimizer may step again, before both are taken to train the model."""
 
-_companions: weakref.WeakKeyDictionary[nn.Module, Method] = weakref.WeakKeyDictionary()
-"""Wrappers that got a method because they share an optimizer with a hooked one."""
+_companions: weakref.WeakKeyDictionary[nn.Module, tuple[Method, Any]] = weakref.WeakKeyDictionary()
+"""Wrappers that got a method, with its given settings, by sharing a hooked one's optimizer."""
 
 
-def companion_hook(ddp: nn.Module | None, method: Method) -> AbstractHook | None:
+def companion_hook(
+    ddp: nn.Module | None, method: Method, given: Mapping[str, Any] | None
+) -> AbstractHook | None:
     """Return the hook that already trains this wrapper by this method, along with another model."""
-    if ddp is None or _companions.pop(ddp, None) != method:
+    if ddp is None or _companions.pop(ddp, None) != (method, given):
         return None
     return hook_of(ddp.get_submodule("module"))
 
@@ -57,7 +59,7 @@ def carry_state(hook: AbstractHook, wrapped: nn.Module, optimizers: Sequence[Opt
 
     hook.check_optimizers(optimizers)
     hook.before_training = drop_state
-    if optimizers and hook.stateful:
+    if optimizers and (hook.stateful or hook.by_default):
         hook.before_training = ScriptCheckpoints(hook, wrapped, optimizers).before_training
 
 
@@ -137,12 +139,13 @@ class ScriptOptimizers:
 
     def _take_in(self, wrappers: Sequence[DistributedDataParallel]) -> None:
         """Take the further models over from their own hooks."""
+        asked = self._method, self._hook.given
         for ddp in (ddp for ddp in wrappers if ddp not in self._hook.wrappers):
             other, self._compare = hook_of(ddp.module), True
             if other is None:
-                _companions[ddp] = self._method
+                _companions[ddp] = asked
                 release_frozen(ddp.module)
-            elif isinstance(other, LoopHook) and other.asked == self._method:
+            elif isinstance(other, LoopHook) and (other.asked, other.given) == asked:
                 other.close()
                 other.successor = self._hook
             else:
@@ -171,7 +174,7 @@ class ScriptOptimizers:
         hook.successor, hook.comm = successors[0], successors[0].comm
         for successor, ddp in zip(successors, models.values(), strict=True):
             carry_state(successor, self._wrapped, self._optimizers)
-            if ddp is not None and successor.stateful:
+            if ddp is not None and (successor.stateful or successor.by_default):
                 call_before_training(ddp, successor.before_training, successor.undo)
         for successor in successors[1:]:
             successors[0].undo.push(successor)

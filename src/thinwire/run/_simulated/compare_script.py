@@ -16,8 +16,8 @@ from thinwire._base.parts import Parts, parse_rank_parts
 from thinwire._base.printing import progress
 from thinwire.cluster import Cluster, cluster_to_toml
 from thinwire.errors import InputError, ThinwireError
-from thinwire.loop.launch import counts_passes
-from thinwire.methods import Method, build_method, load_method
+from thinwire.loop.interface import choose_method
+from thinwire.methods import Method, load_method
 from thinwire.report import Note, Record, Recorder, parse_target, render
 from thinwire.report.heading import header
 from thinwire.report.target import target_meaning
@@ -127,10 +127,7 @@ def _could_gain(spec: MethodSpec) -> bool:
 
 
 def _build(spec: MethodSpec) -> Method:
-    settings = dict(spec.settings)
-    if counts_passes(load_method(spec.name)):
-        settings.pop("accumulate", None)
-    return build_method(spec.name, settings)
+    return choose_method(spec.name, spec.settings)[0]
 
 
 def _run(

@@ -1,4 +1,4 @@
-"""Gives a method that a script names without settings those that suit its training.
+"""Adds the settings that suit a script's training to those that its user has given.
 
 A loop begins before the script has made its scheduler or loaded its checkpoint. So it begins with
 the settings for an unknown length, and holds the method back. The settings are settled once, by
@@ -20,25 +20,42 @@ from thinwire.loop.base._links import time_all_reduce
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._schedulers import peak_of
 from thinwire.loop.core._steps import GradientRules
+from thinwire.loop.launch import counts_passes
 from thinwire.methods import Method, load_method
 from thinwire.methods._fitting import (
     FOLLOW_LINK,
-    RULES,
     Facts,
     fitted,
     fitted_line,
+    has_settings,
     is_slow_link,
+    open_keys,
     resumed_line,
 )
-from thinwire.methods.table import method_from_repr
+from thinwire.methods.table import convert_values, method_from_repr
 from thinwire.planner.kinds import kind_of
 from thinwire.wire.base import Comm
 
 
-def is_bare(method: str | Method, settings: Mapping[str, Any]) -> bool:
-    """Whether this is a name without settings, of a method that has a rule for them."""
-    is_name = isinstance(method, str) and "=" not in method
-    return is_name and not settings and load_method(str(method)) in RULES
+def given_settings(method: str | Method, settings: Mapping[str, Any]) -> dict[str, Any] | None:
+    """The user's settings in their fields' types, if a rule may add to them; otherwise None.
+
+    Args:
+        method: a name as `resolve_alias` returns it, or a method, which has all its settings.
+        settings: the keyword arguments that came with it.
+
+    Raises:
+        InputError: an unknown method or setting.
+    """
+    if not isinstance(method, str):
+        return None
+    kind = load_method(method)
+    if all(key in settings for key in open_keys(kind)):
+        return None
+    own = dict(settings)
+    if counts_passes(kind):
+        own.pop("accumulate", None)
+    return convert_values(kind, method, own)
 
 
 def facts_of(model: nn.Module, optimizers: Sequence[Optimizer], ranks: int) -> Facts:
@@ -52,16 +69,23 @@ def facts_of(model: nn.Module, optimizers: Sequence[Optimizer], ranks: int) -> F
     return replace(facts, rate=kind.rate, embeddings=kind.embeddings)
 
 
-class BareName:
+class SuitedSettings:
     """Settles the method of a model's loops. See `Fitting` for when it is called.
 
     Args:
         loops: the model's loops, one per optimizer, which have just begun.
+        given: the user's own settings.
         rules_for: gives a method's rules for gradients.
     """
 
-    def __init__(self, loops: Sequence[Loop], rules_for: Callable[[Method], GradientRules]):
+    def __init__(
+        self,
+        loops: Sequence[Loop],
+        given: Mapping[str, Any],
+        rules_for: Callable[[Method], GradientRules],
+    ):
         self._loops = loops
+        self._given = given
         self._first = loops[0]
         self._rules_for = rules_for
         self._kind = type(self._first.method)
@@ -69,6 +93,8 @@ class BareName:
             loop.decisions.before_first_step.append(partial(self.fit, loop))
             if loop.comm.size == 1:  # it has no meeting before its first step
                 loop.before_step.append(partial(self.fit, loop))
+        if self._first.method.traits.kind == "overlapped":  # it sends before the first step
+            self.fit(self._first)
 
     def fit(self, loop: Loop) -> None:
         """See `Fitting`."""
@@ -81,15 +107,15 @@ class BareName:
         facts = replace(facts, steps=min(lengths), rate=rates[0], slow_link=slow_link)
         for each in self._loops:
             each.cautions.facts = facts
-        method = fitted(self._kind, facts)
-        if facts.ranks > 1:
-            self._first.say(fitted_line(method, facts))
-        self._settle(method)
+        facts = replace(facts, given=self._given)
+        if line := fitted_line(self._kind, facts):
+            self._first.say(line)
+        self._settle(fitted(self._kind, facts))
 
     def adopt(self, saved: str) -> None:
         """See `Fitting`."""
         method = method_from_repr(saved, [self._kind])
-        if method is None or self._first.steps:
+        if method is None or self._first.steps or not has_settings(method, self._given):
             return
         if not self._first.is_settled or (method != self._first.method and not method.num_servers):
             self._first.say(resumed_line(method))
