@@ -225,7 +225,7 @@ def test_the_examples_replace_nothing_and_need_no_pillow(thinwire, tmp_path, mon
 @pytest.mark.slow
 @pytest.mark.distributed
 def test_the_line_of_lags_trains_in_the_paper_s_form(tmp_path, tmp_path_factory):
-    assert ":adaptive=true" in LINES["LAGS"]
+    assert "lags:paper" in LINES["LAGS"]
     assert "select=updates" not in LINES["LAGS"]
     line = "thinwire run --out out --method ddp train.py --sgd"
     dense = train(line, tmp_path_factory.mktemp("dense"))[0]

@@ -60,7 +60,8 @@ def run(
     method: Annotated[
         str,
         typer.Option(
-            help="The training method. Settings follow colons, as in gtopk:density=0.001. "
+            help="The training method. Settings follow colons, as in gtopk:density=0.03. "
+            "NAME:paper gives the paper's form. "
             "Default: a script's own method, or else auto. A task's default is ssgd.",
             show_default=False,
         ),
