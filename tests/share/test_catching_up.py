@@ -170,8 +170,9 @@ def test_the_precision_is_chosen_for_the_link_that_the_working_joiners_share():
     run = Run(("bob", "carol", "dave", "erin"))
     replicas = list(run.by_name.values())
     load = Load(count=10**7, piece=0.7, step=2.0)
-    bits = [run.replicas.choose(load, replicas[:n], None).bits for n in (1, 2, 4)]
-    assert bits == [8, 8, 4]
+    small = Load(count=2_500_000, piece=0.7, step=2.0)
+    bits = [run.replicas.choose(small, replicas[:n], None).bits for n in (1, 2, 4)]
+    assert bits == [32, 16, 8]
     assert run.replicas.rates(replicas) == [2.5e7] * 4
     waits = run.replicas.waits(load, Precision(32), replicas[:2])
     assert math.isclose(sum(waits), 2 * (2 * 0.8 - 0.7))

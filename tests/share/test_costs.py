@@ -143,7 +143,7 @@ def test_a_pass_stays_whole_if_dividing_costs_more_than_it_saves(share):
     share(script).is_pythons(part=0.01, says="dividing it costs 150 ms")
 
 
-@pytest.mark.parametrize(("is_compiled", "bits"), [(False, 8), (True, 4)])
+@pytest.mark.parametrize(("is_compiled", "bits"), [(False, 16), (True, 8)])
 def test_a_joiner_that_must_wait_for_all_weights_gets_fewer_bits(share, is_compiled, bits):
     script = f"""
         net = Net(8, 4)
@@ -153,7 +153,7 @@ def test_a_joiner_that_must_wait_for_all_weights_gets_fewer_bits(share, is_compi
             net.inner.compile()
         train(net, 12)
     """
-    assert f"travel in {bits} bits" in share(script, rate=45e6).output
+    assert f"travel in {bits} bits" in share(script, rate=90e6).output
 
 
 def test_a_trainers_joiner_begins_before_its_last_weights_have_come(share):
