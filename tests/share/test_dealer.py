@@ -119,9 +119,9 @@ def test_weights_that_travel_for_minutes_are_named_once(monkeypatch, backlog, co
 
 
 def test_a_forward_pass_hides_no_weights_from_a_joiner_that_awaits_them():
-    sizes = dict(count=42_000_000, piece=0.67, step=4.0, of_adapters=True)
-    assert Load(**sizes).choose(117e6).bits == 4
-    assert Load(**sizes, awaits_weights=True).choose(117e6).bits == 2
+    sizes = dict(count=10**6, piece=3.0, step=12.0)
+    assert Load(**sizes).choose(1e7).bits == 32
+    assert Load(**sizes, awaits_weights=True).choose(1e7).bits == 8
 
 
 def test_a_cost_of_dividing_counts_once_it_has_recurred():

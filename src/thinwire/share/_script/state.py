@@ -133,7 +133,8 @@ class State(Reading):
             return
         if isinstance(holder, tuple):
             return
-        if isinstance(holder, nn.Module) and not isinstance(holder, _BY_ATTRIBUTE):
+        has_tables = isinstance(holder, nn.Module) and not isinstance(holder, _BY_ATTRIBUTE)
+        if has_tables:
             tables = (vars(holder)["_parameters"], vars(holder)["_buffers"])
             holder = next((table for table in tables if key in table), vars(holder))
         elif slot := slots_of(type(holder)).get(key):
