@@ -84,8 +84,7 @@ test-share: $(READY) ## only the tests of share, join and demo; ARGS="-k devices
 test-newest: OTHER_VENV = build/newest
 test-newest: ## the main jobs on the newest torch and frameworks, without our pins; VERSIONS="torch==2.15.*" for others
 	$(MAKE_OTHER_VENV)
-	$(UV_PIP) --upgrade --reinstall-package thinwire '.[frameworks,examples]' \
-		pytest pytest-xdist pytest-timeout $(foreach version,$(VERSIONS),'$(version)')
+	$(UV_PIP) --upgrade --reinstall-package thinwire '.[frameworks,dev]' $(foreach version,$(VERSIONS),'$(version)')
 	$(TEST_ENV) $(OTHER_VENV)/bin/python -c 'from thinwire.compress._native import load_all; load_all()'
 	$(TEST_ENV) $(OTHER_VENV)/bin/python -m pytest $(SHARED) -r fEs @tests/newest.txt $(ARGS)
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 import sys
 
+import class_defaults
 import pytest
 
 from thinwire.cluster import Cluster, Node, cluster_to_toml
@@ -16,6 +18,7 @@ SCRIPT = """
 import json, warnings
 import torch
 import thinwire as tw
+from class_defaults import pinned
 from thinwire.loop.core._running import running
 from thinwire.methods.changes import Changes
 from thinwire.run.settings import MethodSpec
@@ -87,6 +90,7 @@ def runs(tmp_path_factory):
     files = {"two.toml": cluster_to_toml(cluster), "cases.json": json.dumps(cases), "t.py": SCRIPT}
     for name, text in files.items():
         (folder / name).write_text(text, encoding="utf-8")
+    shutil.copy(class_defaults.__file__, folder)
     command = [sys.executable, "-m", "thinwire", "simulate", "two.toml", "t.py"]
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=900)
     assert done.returncode == 0, done.stdout + done.stderr
