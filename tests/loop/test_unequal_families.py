@@ -194,12 +194,21 @@ def host(rank, size, habit):
     return [(sorted(step.own) == step.ddps, step.error) for step in steps]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("habit", ["a loader for each epoch", "endless", "stacked losses", "a GAN"])
-def test_the_survivor_of_a_lost_joiner_takes_ddps_samples_and_steps(habit):
+def of_survivor(habit):
     env = {"THINWIRE_BACKEND": "thinwire", "THINWIRE_HOSTS": "1"}
     env_of = [{"THINWIRE_HOST_ID": letter} for letter in "ab"]
-    steps = run_processes(host, 2, habit, env=env, env_of=env_of, deadline=120)[0]
+    return run_processes(host, 2, habit, env=env, env_of=env_of, deadline=120)[0]
+
+
+@pytest.mark.slow
+def test_a_survivor_gets_no_guess_for_a_stack_of_numbers_that_may_be_sums_or_means():
+    assert "all_reduce needs the lost rank's values" in str(of_survivor("stacked losses"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("habit", ["a loader for each epoch", "endless", "a GAN"])
+def test_the_survivor_of_a_lost_joiner_takes_ddps_samples_and_steps(habit):
+    steps = of_survivor(habit)
     assert isinstance(steps, list), steps
     assert all(has_all_samples and error < 1e-12 for has_all_samples, error in steps[38:]), steps
 
