@@ -38,11 +38,15 @@ def claims_on_share() -> list[str]:
     count, median = re.search(r"median speed-up of these (\d+) is (\d+\.\d+)", scripts).groups()
     _, shared, ddp, _ = first_table("benchmarks/sharing/share.md", "LoRA")
     assert number(ddp["speed-up"]) < 1
+    page = section("benchmarks/sharing/share.md")
+    delayed = re.search(r"(?m)^\| kohya's .*`--delay` \|.*?\|.*?\| ([\d.]+) \|", page)[1]
     return [
         f"{span((number(row['speed-up']) for row in long), 2)} times as fast",
         f"{len(long)} public programs",
         f"median speed-up is {median}",
         f"{count} public scripts",
+        f"`--delay`, which can raise the loss, it is {delayed} times as fast",
+        re.search(r"The row of `share` needs (`--bits \d+`)", page)[1],
         f"{number(shared['speed-up'])} times as fast, while DDP",
         re.search(r"(\d+ of \d+) is the better estimate", scripts)[1] + " public scripts",
     ]
