@@ -6,6 +6,7 @@ import os
 import random
 import threading
 import time
+from hashlib import sha256
 
 import pytest
 
@@ -56,7 +57,9 @@ def test_a_transfer_that_breaks_again_and_again_sends_each_byte_once(lobby, monk
     send = sending._send_file
 
     def send_some(channel, file, source, offset):
-        send(channel, File(file.name, min(file.size, offset + 9000), ""), source, offset)
+        start = source if isinstance(source, bytes) else source.read_bytes()
+        start = start[: offset + 9000]
+        send(channel, File(file.name, len(start), sha256(start).hexdigest()), source, offset)
         if offset + 9000 < file.size:
             hang_up(channel.socket)
 
