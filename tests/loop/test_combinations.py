@@ -20,6 +20,7 @@ import os
 import pickle
 import random
 import re
+import runpy
 import sys
 import time
 import traceback
@@ -30,7 +31,6 @@ from types import SimpleNamespace
 import pytest
 import torch
 import torch.distributed as dist
-from class_defaults import pinned
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
@@ -40,6 +40,9 @@ from thinwire.errors import InputError
 from thinwire.methods import METHODS, build_method, load_method
 from thinwire.run._simulated.script import Scripting, run_script
 from thinwire.testing.processes import run_processes
+
+# A virtual run takes this file as its script, and has no helpers on its path.
+pinned = runpy.run_path(str(Path(__file__).parents[1] / "helpers/class_defaults.py"))["pinned"]
 
 COUNT = int(os.environ.get("COMBINATIONS", "120"))
 SEED = int(os.environ.get("COMBINATIONS_SEED", "0"))
