@@ -705,6 +705,15 @@ def test_a_script_that_has_read_the_samplers_length_keeps_equal_batches():
     assert "test_unequal_batches.py:" in line
 
 
+def test_a_library_may_read_the_samplers_length_to_build_its_loader():
+    loader = loader_of(Rows(640))
+    as_ultralytics = compile("samples = len(sampler)", "/env/site-packages/lib/build.py", "exec")
+    with unequal() as run:
+        exec(as_ultralytics, {"sampler": loader.sampler, "__name__": "lib.build"})
+        sizes = train(run, loader=loader)
+    assert sizes[-1] == (24, 8)
+
+
 def test_reading_the_samplers_length_after_the_trial_gets_a_warning_and_equal_batches():
     loader = loader_of(Rows(640))
     with unequal() as run:

@@ -20,7 +20,7 @@ from torch.utils.data import BatchSampler, DistributedSampler
 
 from thinwire._backend.estimates import repeating_for_lost
 from thinwire._base.torch_internals import SCRIPTED, may_be_compiled, tree_leaves
-from thinwire.loop.base._frames import variables_of
+from thinwire.loop.base._frames import is_installed, variables_of
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._model_hooks import add_forward_pre_hook
 from thinwire.loop.observer._observer import observer
@@ -197,11 +197,11 @@ class SamplerLength:
     """Notices that a script asks how many samples its rank has, which is no longer what it gets.
 
     Args:
-        on_read: called with the sampler and the place in the script.
+        on_read: called with the sampler, the place in the script, and whether a library has asked.
         undo: takes what is to be undone.
     """
 
-    def __init__(self, on_read: Callable[[Any, str], None], undo: contextlib.ExitStack):
+    def __init__(self, on_read: Callable[[Any, str, bool], None], undo: contextlib.ExitStack):
         self._on_read = on_read
         self._undo = undo
         self._watched: list[type] = []
@@ -222,7 +222,7 @@ class SamplerLength:
         if _module_of(frame).startswith(_PASSING_ON) or _tests_truth(frame):
             return plain(sampler)
         if not _COUNTS_BATCHES.match(linecache.getline(frame.f_code.co_filename, frame.f_lineno)):
-            self._on_read(sampler, place_in_script())
+            self._on_read(sampler, place_in_script(), is_installed(frame.f_code.co_filename))
         return plain(sampler)
 
 

@@ -431,7 +431,9 @@ class UnequalBatches:
             self._checked_shapes.add(ddp)
             self._reshaping = watch_reshaping(ddp.module, usual, own, self.trial.fail)
 
-    def _on_length(self, sampler: Any, place: str) -> None:
+    def _on_length(self, sampler: Any, place: str, by_library: bool) -> None:
+        if by_library and self._balancer is None:
+            return  # before the training it sizes a loader or a schedule, as Ultralytics does
         with contextlib.suppress(TypeError):  # one that can't be hashed
             self._length_read[sampler] = place
         is_late = self.trial.has_begun and not (self.trial.is_on or self._fixed)
