@@ -15,7 +15,7 @@ import itertools
 import operator
 import types
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import nn
@@ -133,8 +133,7 @@ class State(Reading):
             return
         if isinstance(holder, tuple):
             return
-        has_tables = isinstance(holder, nn.Module) and not isinstance(holder, _BY_ATTRIBUTE)
-        if has_tables:
+        if isinstance(holder, nn.Module) and not isinstance(holder, _BY_ATTRIBUTE):
             tables = (vars(holder)["_parameters"], vars(holder)["_buffers"])
             holder = next((table for table in tables if key in table), vars(holder))
         elif slot := slots_of(type(holder)).get(key):
@@ -146,9 +145,9 @@ class State(Reading):
         elif isinstance(holder, _BY_ATTRIBUTE):
             delattr(holder, key) if value is Absent else setattr(holder, key, value)
         elif value is Absent:
-            holder.pop(key, None)
+            cast(dict[Any, Any], holder).pop(key, None)
         else:
-            holder[key] = value
+            cast(dict[Any, Any], holder)[key] = value
             if key in attributes_of(holder):  # Diffusers' settings have each value twice
                 attributes_of(holder)[key] = value
         if len(path) > 2 and path[1] in scripted_attributes(self.holder(path[:1])):
