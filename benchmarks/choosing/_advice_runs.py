@@ -10,17 +10,22 @@ from thinwire.run.settings import MethodSpec, TrainSettings
 STEP_TIME, LATENCY, MEMORY_RATE = 0.03, 0.002, 8e9
 
 
-def cluster_for(work: Workload, exchange: int) -> Cluster:
+DISTANT_LATENCY, DISTANT_JITTER = 0.05, 0.3
+"""A round trip of 100 ms, and steps that vary by 30 %."""
+
+
+def cluster_for(work: Workload, exchange: int, is_distant: bool = False) -> Cluster:
     """Equal machines, on which the bytes of a full exchange take as long as so many steps."""
     nbytes = sum(x.nbytes for x in work.task.model().parameters() if x.requires_grad)
     rate = 2 * (1 - 1 / work.machines) * nbytes / (exchange * STEP_TIME)
     flops = 3 * work.task.flops_per_sample * work.batch / STEP_TIME
     alike = {"flops": flops, "memory_rate": MEMORY_RATE, "egress": rate, "ingress": rate}
-    nodes = tuple(Node(name=f"pc-{i}", **alike) for i in range(work.machines))
-    return Cluster(name="bench", nodes=nodes, default_latency=LATENCY)
+    latency, jitter = (DISTANT_LATENCY, DISTANT_JITTER) if is_distant else (LATENCY, 0.0)
+    nodes = tuple(Node(name=f"pc-{i}", jitter=jitter, **alike) for i in range(work.machines))
+    return Cluster(name="bench", nodes=nodes, default_latency=latency)
 
 
-def job_for(work: Workload, spec: str, exchange: int, seed: int) -> Job:
+def job_for(work: Workload, spec: str, exchange: int, seed: int, is_distant: bool = False) -> Job:
     """The training of a workload by the method that `--method` would take as `spec`."""
     train = TrainSettings(
         batch=work.batch,
@@ -34,5 +39,5 @@ def job_for(work: Workload, spec: str, exchange: int, seed: int) -> Job:
         decay="cosine",
     )
     method = MethodSpec.parse(spec).build()
-    cluster = cluster_for(work, exchange)
+    cluster = cluster_for(work, exchange, is_distant)
     return Job(run="", label="", name="", method=method, cluster=cluster, train=train, seed=seed)

@@ -310,6 +310,64 @@ class MadeUpText(Shakespeare):
         return "".join(text)
 
 
+class Regression(Drawn):
+    """The targets have little noise, so a gradient is mostly signal, and the loss can fall far."""
+
+    sizes = (40_000, 2000)
+
+    def loss(self, model: nn.Module, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
+        return F.mse_loss(model(x), y)
+
+    @torch.no_grad()
+    def evaluate(self, model: nn.Module) -> tuple[float, float]:
+        return 0.0, float(self.loss(model, *self.test_data()))
+
+
+class LinearHead(Regression):
+    """One layer on frozen features, of which a few directions are far larger than the others."""
+
+    name = "linear head"
+
+    def draw(self, count: int, generator: torch.Generator) -> Split:
+        weights = torch.randn(24, 512 + 64, generator=generator) / 5
+        x, y = (torch.randn(count, 24, generator=generator) @ weights).split([512, 64], 1)
+        return x.relu(), y.tanh() + 0.1 * torch.randn(y.shape, generator=generator)
+
+    def model(self) -> nn.Module:
+        return nn.Linear(512, 64)
+
+
+class Student(Regression):
+    """Two layers learn what two smaller ones with random weights give."""
+
+    name = "student"
+
+    def draw(self, count: int, generator: torch.Generator) -> Split:
+        first, second = (torch.randn(64, 32, generator=generator) / 6 for _ in range(2))
+        x = torch.randn(count, 64, generator=generator)
+        y = (x @ first).relu() @ second.T
+        return x, y + 0.1 * torch.randn(y.shape, generator=generator)
+
+    def model(self) -> nn.Module:
+        return nn.Sequential(nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 64))
+
+
+class Bottleneck(Regression):
+    """An autoencoder restores points of a curved surface from 16 numbers."""
+
+    name = "bottleneck"
+
+    def draw(self, count: int, generator: torch.Generator) -> Split:
+        weights = torch.randn(8, 96, generator=generator) / 2
+        x = (torch.randn(count, 8, generator=generator) @ weights).tanh()
+        x += 0.1 * torch.randn(x.shape, generator=generator)
+        return x, x
+
+    def model(self) -> nn.Module:
+        encoder = nn.Linear(96, 128), nn.SiLU(), nn.Linear(128, 16)
+        return nn.Sequential(*encoder, nn.Linear(16, 128), nn.SiLU(), nn.Linear(128, 96))
+
+
 class Workload(NamedTuple):
     """DDP takes `steps`. The rate rises to `lr` in the first tenth, and then falls by a cosine."""
 
@@ -340,4 +398,10 @@ WORKLOADS = {
     "encoder-on-4": Workload(AttendedCloze(), 4, 16, 400, "adamw", 0.004, 0.01),
     "steep-gpt": Workload(MadeUpText(width=48, context=16), 2, 16, 400, "adamw", 0.004, 0.1),
     "steep-gpt-on-4": Workload(MadeUpText(width=48, context=16), 4, 8, 400, "adamw", 0.008, 0.1),
+    "head": Workload(LinearHead(), 2, 32, 200, "sgd", 0.6),
+    "head-on-4": Workload(LinearHead(), 4, 16, 200, "sgd", 0.6),
+    "student": Workload(Student(), 2, 32, 200, "sgd", 1.0),
+    "student-on-4": Workload(Student(), 4, 16, 200, "sgd", 1.0),
+    "bottleneck": Workload(Bottleneck(), 2, 32, 200, "adamw", 0.016),
+    "bottleneck-on-4": Workload(Bottleneck(), 4, 16, 200, "adamw", 0.016),
 }

@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import thinwire as tw
 from thinwire.loop.shared import _mean, _model
-from thinwire.methods import _stream
+from thinwire.methods import _round_tasks
 from thinwire.wire import _deadlock
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("on_hosts")]
@@ -100,7 +100,7 @@ def test_weights_that_are_loaded_where_layers_are_unfrozen_stay():
 
 
 def test_a_moving_average_that_is_swapped_in_and_out_costs_no_jump(monkeypatch):
-    jumps = counted(monkeypatch, _stream, "agree_on_jump")
+    jumps = counted(monkeypatch, _round_tasks, "agree_on_jump")
     script, average = Script(), network(1)
     first = copy.deepcopy(script.net)
     for _ in range(3):

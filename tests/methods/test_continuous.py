@@ -94,7 +94,7 @@ def test_updates_count_by_their_samples(train):
 
 def test_a_link_that_needs_ten_steps_for_a_round_delays_no_step(train):
     for rank in train(Continuous(pace="equal"), steady(1.0, 1.0), round_seconds=10.0):
-        assert rank.times[-1] < STEPS + 1
+        assert rank.times[-1] - rank.times[1] < STEPS - 1.5
 
 
 def test_averages_go_on_while_a_rank_is_stuck_in_one_step(train):
@@ -124,7 +124,7 @@ def test_with_signs_the_ranks_wait_until_a_bit_for_each_weight_has_travelled(tra
     method = Continuous(max_steps=max_steps, pace="equal")
     first, _ = train(method, steady(1.0, 1.0), round_seconds=100.0)
     least = (STEPS - max_steps) / max_steps / 4.125 * 100.0
-    assert 0.9 * least < first.times[-1] < 3 * least
+    assert 0.9 * least < first.times[-1] - first.times[1] < 3 * least
 
 
 def test_with_equal_steps_a_fast_rank_stays_near_a_slow_one(train):
@@ -132,7 +132,7 @@ def test_with_equal_steps_a_fast_rank_stays_near_a_slow_one(train):
     assert all(fast.times[step + 9] > slow.times[step] for step in range(STEPS - 9))
 
 
-@pytest.mark.parametrize("min_steps", [2, 6])
+@pytest.mark.parametrize("min_steps", [1, 2, 6])
 def test_a_fast_link_carries_one_round_in_so_many_steps(train, min_steps):
     ranks = train(Continuous(min_steps=min_steps), steady(1.0, 1.07), round_seconds=0.01)
     rounds = ranks[0].sent / ROUND_BYTES / 1.1  # without the headers
@@ -147,7 +147,7 @@ def test_a_checkpoint_may_have_caught_the_ranks_with_different_common_models(tra
 
 
 @pytest.mark.parametrize(
-    "settings", [{"max_steps": 2}, {"min_steps": 0}, {"fragments": 0}, {"pace": "fast"}]
+    "settings", [{"max_steps": 1}, {"min_steps": 0}, {"fragments": 0}, {"pace": "fast"}]
 )
 def test_settings_out_of_range_are_named(settings):
     with pytest.raises(InputError, match=next(iter(settings))):

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from thinwire.methods import Continuous, _stream
+from thinwire.methods import Continuous, _round_tasks, _stream
 from thinwire.methods.meetings import Place
 from thinwire.wire.base import Work
 from thinwire.wire.virtual import World
@@ -32,14 +32,14 @@ def train(fed, monkeypatch):
     the end of the optimizer's step. A round takes four steps of the first rank."""
     base, cluster = fed
     lines, jumps = [], []
-    agree = _stream.agree_on_jump
+    agree = _round_tasks.agree_on_jump
 
     def counting(comm, *args):
         jumps.extend([] if comm.rank else [None])
         return agree(comm, *args)
 
     monkeypatch.setattr(_stream, "tell", lines.append)
-    monkeypatch.setattr(_stream, "agree_on_jump", counting)
+    monkeypatch.setattr(_round_tasks, "agree_on_jump", counting)
 
     def run(edit, seconds=(1.0, 1.3), masks=None, after=lambda *_: None, restart=None):
         size = len(seconds)

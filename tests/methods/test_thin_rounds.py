@@ -18,9 +18,10 @@ from thinwire.compress._signs import (
     signs_of_unsorted,
     unpack_signs,
 )
+from thinwire.compress.few_bits import BLOCK
 from thinwire.methods import Continuous
+from thinwire.methods._round_tasks import Rounds
 from thinwire.methods._steering import Reading, Steering
-from thinwire.methods._stream import Stream
 from thinwire.wire.base import Work
 from thinwire.wire.virtual import World
 from thinwire.worker import Plan, Worker
@@ -41,21 +42,21 @@ MOVES = noise(4, 1, NUMEL) + noise(4, STEPS, NUMEL, seed=1)
 def train(fed, monkeypatch):
     """Steps take a second. Returns each rank's final weights, and what it had at each step."""
     base, cluster = fed
-    send_the_rest = Stream._send_the_rest
+    sum_the_rest = Rounds.sum_the_rest
+    workers = {}
 
-    def note_the_rest(stream):
-        stream._merge()
+    def note_the_rest(rounds, comm, offer):
+        w, model = workers[comm.rank], rounds._model
         kept_back = torch.zeros(NUMEL)
-        for fragment in stream._fragments:
-            for (part, num_parts), values in fragment._unsent.items():
-                kept_back[fragment.part][part::num_parts] += values
-        theta = stream._theta.clone()
-        stream._w.rest = SimpleNamespace(
-            theta=theta, own=stream._w.params - theta, kept_back=kept_back
-        )
-        send_the_rest(stream)
+        for (number, part, num_parts), values in rounds._rests[w.size].items():
+            places = torch.arange(NUMEL)[model.parts[number]]
+            places = torch.cat(places.split(BLOCK)[part::num_parts])
+            kept_back[places] += values[: len(places)]
+        theta = model.theta_P.clone()
+        w.rest = SimpleNamespace(theta=theta, own=w.params - theta, kept_back=kept_back)
+        sum_the_rest(rounds, comm, offer)
 
-    monkeypatch.setattr(Stream, "_send_the_rest", note_the_rest)
+    monkeypatch.setattr(Rounds, "sum_the_rest", note_the_rest)
 
     def run(size, round_seconds, *, hosts="", shares=None, latency=0.0, moves=MOVES, **settings):
         plan = Plan(
@@ -65,11 +66,13 @@ def train(fed, monkeypatch):
         def program(comm):
             body = base(plan, comm.rank, [(NUMEL,)], list(moves[comm.rank]))
             w, steps = Worker(comm, body), []
+            workers[comm.rank] = w
 
             def apply(direction, lr_scale=1.0):
                 comm.spend(Work(elapsed=1.0))
-                stream = w.under_way.get("stream")
-                state = {"round": stream._round, "form": stream._steering.form} if stream else {}
+                state = {}
+                if stream := w.under_way.get("stream"):
+                    state = {"round": stream._rounds.num_begun, "form": stream._steering.form}
                 steps.append(SimpleNamespace(time=comm.now(), **state))
                 body.params.sub_(direction)
 
@@ -106,8 +109,8 @@ def test_rounds_stay_short_and_all_updates_arrive_once(train, hosts):
     ranks = train(len(hosts), 10.0, hosts=hosts)
     last = ranks[0].steps[-1]
     assert last.form.density
-    assert last.round > STEPS / 2.5
-    assert last.time < STEPS + 1
+    assert last.round == STEPS - 1
+    assert last.time - ranks[0].steps[1].time < STEPS - 1.5
     assert_all_arrives(ranks)
 
 
@@ -116,7 +119,8 @@ def test_signs_count_by_their_samples(train):
 
 
 def test_a_link_on_which_dense_rounds_would_wait_delays_no_step(train):
-    assert train(2, 40.0)[0].steps[-1].time < STEPS + 1
+    steps = train(2, 40.0)[0].steps
+    assert steps[-1].time - steps[1].time < STEPS - 1.5
     assert train(2, 40.0, signs=False)[0].steps[-1].time > 1.3 * STEPS
 
 
@@ -130,9 +134,17 @@ def test_latency_alone_makes_no_round_thin(train):
     assert not any(step.form.density for step in train(3, 0.3, latency=1.0)[0].steps[1:])
 
 
-def test_the_fragments_of_a_thin_round_share_their_latency(train):
-    # One after the other, they would need over three steps for their latency alone.
-    assert train(2, 10.0, latency=0.2, fragments=16)[0].steps[-1].round > STEPS / 2.5
+@pytest.mark.parametrize("latency", [0.2, 0.9, 2.0])
+def test_a_round_follows_every_step_although_the_last_is_under_way(train, latency):
+    first, last = train(2, 10.0, latency=latency, fragments=16)[0].steps[1 :: STEPS - 2]
+    assert last.round == STEPS - 1
+    assert last.time - first.time < STEPS - 1
+
+
+def test_a_latency_of_many_steps_makes_rounds_rarer_and_delays_no_step(train):
+    first, last = train(2, 10.0, latency=9.0)[0].steps[1 :: STEPS - 2]
+    assert STEPS / 4 < last.round < STEPS / 2
+    assert last.time - first.time < STEPS - 1
 
 
 def test_weights_that_never_move_get_no_noise(train):
@@ -151,29 +163,25 @@ def test_a_rank_that_has_diverged_spoils_all(train):
 
 
 def test_the_density_follows_a_link_that_changes():
-    steering = Steering(10**6, min_steps=2, max_steps=1000, is_simulated=True)
+    steering = Steering(10**6, min_steps=1, max_steps=1000, may_thin=True, is_simulated=True)
 
     def forms(dense_seconds, count=8):
-        reading = Reading(step=1.0, bit_time=dense_seconds / DENSE_BITS, fixed=0.1)
-        return [steering.choose([reading, Reading(step=3.0)]) for _ in range(count)]
+        steering.readings = {0: Reading(1.0, dense_seconds / DENSE_BITS), 1: Reading(1.0)}
+        return [steering.choose(1.0, is_waiting=False) for _ in range(count)]
 
-    assert not forms(1.0)[-1].density
-    assert forms(10.0)[0].bits * 10.0 / DENSE_BITS < 2
+    assert not forms(0.5)[-1].density
+    assert forms(10.0)[0].bits * 10.0 / DENSE_BITS < 1
     slow = forms(100.0)[-1]
-    assert 0.8 < slow.bits * 100.0 / DENSE_BITS < 2
-    recovering = forms(1.0)
+    assert 0.7 < slow.bits * 100.0 / DENSE_BITS < 1
+    recovering = forms(0.5)
     assert recovering[0].bits == pytest.approx(2 * slow.bits)  # it may have been a shaper's burst
     assert not recovering[-1].density
 
 
 def test_a_busy_processor_makes_no_round_of_short_steps_thin():
-    steering = Steering(10**5, min_steps=2, max_steps=32, is_simulated=False)
-    steering.note_step(0.002)
-    timer = steering.timer_for(10**5 // 40)
-    timer.note(0.03, 10**5 // 80, num_ends=2)  # one of forty fragments has stalled
-    steering.note_wire(timer)
-    steering.note_round(0.06)
-    assert not steering.choose([steering.reading]).density
+    steering = Steering(10**5, min_steps=1, max_steps=32, may_thin=True, is_simulated=False)
+    steering.readings = {0: Reading(0.002, 0.03 / DENSE_BITS)}  # it has stalled for 30 ms
+    assert not steering.choose(0.002, is_waiting=False).density
 
 
 @pytest.mark.parametrize("density", [0.005, 0.02, 0.1, 0.3, 0.4])
@@ -215,4 +223,4 @@ def test_a_device_chooses_the_signs_that_a_processor_does(dtype):
     x = noise(20_000).to(dtype)
     on_device, on_host = signs_of_unsorted(*largest_on_device(x, 0.05)), largest_signs(x, 0.05)
     assert on_device.index_K.equal(on_host.index_K)
-    assert on_device.value_K.equal(on_host.value_K)
+    assert on_device.value_K.allclose(on_host.value_K)

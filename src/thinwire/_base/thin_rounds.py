@@ -8,23 +8,24 @@ round thinner and not longer: it then carries only the signs of the largest entr
 from __future__ import annotations
 
 import math
+import os
 
 DENSE_BITS = 4.125
 """For each weight in a dense round: four bits, and its share of a block's scale."""
 
-SIGNS_BELOW = 3.0
+SIGNS_BELOW = 3.5
 """The bits for each weight below which a link gets signs. Above, dense rounds are short enough."""
 
 AVERAGE_BITS = 1.0
 """So many bits of signs for each weight count as one average. A link that can't carry these within
 `max_steps` makes the workers wait, or their weights would drift apart without bound."""
 
-LEAST_GROUPS = 2
-"""A round of signs sends its fragments in at least so many messages, one after the other. While one
-travels, the workers merge and offer the other."""
+WAITING_BITS = float(os.environ.get("WBITS", 0.5))
+"""The least bits for each weight while the steps wait for their rounds. A thinner round would leave
+most of the drift that they wait to be rid of."""
 
-MESSAGE_SECONDS = 0.02
-"""The time on the wire at which a message aims. A script's collective may wait for a whole one."""
+MOST_ROUNDS = 4
+"""Rounds that may be under way at once. With a longer latency, a round has several steps."""
 
 _HIGHEST_DENSITY = 0.4
 """More signs would be those of small entries, which the common size distorts."""
@@ -33,27 +34,24 @@ _FILL = 0.85
 """The part of its steps that a round should take. One that is a little late misses a whole step."""
 
 
-def wire_seconds(steps_seconds: float, fixed: float) -> float:
+def wire_seconds(period: float, latency: float) -> float:
     """The time that a round's bytes should take.
 
     Args:
-        steps_seconds: of the steps in which the round should end.
-        fixed: the round's latency and coding. Bytes get at least as long, or the link would idle.
+        period: the seconds from one offer to the next, if the latency allows that.
+        latency: that of a round. If it is short, the round should end before the next begins.
 
-    >>> wire_seconds(1.0, 0.1), wire_seconds(1.0, 3.0)
-    (0.75, 3.0)
+    >>> wire_seconds(1.0, 0.1), wire_seconds(1.0, 0.5), wire_seconds(1.0, 6.0)
+    (0.75, 0.85, 1.7)
     """
-    return max(_FILL * steps_seconds - fixed, fixed)
+    if latency < _FILL * period / 2:
+        return _FILL * period - latency
+    return _FILL * max(period, latency / (MOST_ROUNDS - 1))
 
 
 def least_bits(min_steps: int, max_steps: int) -> float:
     """Of a round. With fewer, the workers would wait as long, and code more often."""
     return AVERAGE_BITS * min_steps / max_steps
-
-
-def num_messages(seconds: float, latency: float) -> int:
-    """For bytes that take so long. Each message costs `latency`, which should stay an eighth."""
-    return int(seconds / max(MESSAGE_SECONDS, 8 * latency))
 
 
 def bits_of(density: float) -> float:

@@ -46,18 +46,20 @@ def no_signs() -> Signs:
     return Signs(empty.int(), empty)
 
 
-def largest_on_device(x: torch.Tensor, density: float) -> tuple[torch.Tensor, torch.Tensor]:
-    """The places and values for `signs_of_unsorted`. Their number is fixed, so nothing waits."""
-    index_K = x.abs().topk(num_kept(density, len(x)), sorted=False).indices
-    return index_K.int(), x[index_K].float()
+def largest_on_device(x: torch.Tensor, density: float) -> Signs:
+    """Entries on the device, in any order and with zeros. A fixed number needs no wait."""
+    size_K, index_K = x.abs().topk(num_kept(density, len(x)), sorted=False)
+    least = (OVERSHOOT / 2 * size_K.sum() / size_K.count_nonzero().clamp(min=1)).clamp(min=1e-37)
+    is_kept_K = ~(size_K < least)
+    size = OVERSHOOT * (size_K * is_kept_K).sum() / is_kept_K.sum().clamp(min=1)
+    return Signs(index_K.int(), (size.copysign(x[index_K]) * is_kept_K).float())
 
 
 def signs_of_unsorted(index_K: torch.Tensor, value_K: torch.Tensor) -> Signs:
-    """Of entries in main memory, in any order."""
-    # One sort of integers that hold both is several times as fast as an `argsort`.
-    pairs_K = np.stack([value_K.numpy().view(np.int32), index_K.numpy()], 1).view(np.int64)
-    both = np.sort(pairs_K[:, 0]).view(np.int32)
-    return _signs_of(both[1::2], both[::2].view(np.float32))
+    """Those of `largest_on_device`, once they are in main memory."""
+    kept = value_K.nonzero()[:, 0]
+    index_K, order = index_K[kept].sort()
+    return Signs(index_K, value_K[kept][order])
 
 
 def largest_signs(x: torch.Tensor, density: float) -> Signs:

@@ -1,26 +1,26 @@
-"""Chooses the form of each round of `continuous`, by what the last rounds have shown of the link.
+"""Chooses the form of a rank's rounds under `continuous`, by what the ranks have measured.
 
-Each task reports its own `Reading` before a round. All get the same reports, and so choose alike.
+Each rank has its own `Reading` in the news of every round, and chooses by the newest of all ranks.
 """
 
 from __future__ import annotations
 
 import statistics
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from thinwire._base.thin_rounds import (
     DENSE_BITS,
-    LEAST_GROUPS,
+    MOST_ROUNDS,
     MOST_SIGN_BITS,
     SIGNS_BELOW,
+    WAITING_BITS,
     density_of,
     least_bits,
-    num_messages,
     wire_seconds,
 )
-from thinwire.methods._coded_sums import WireTimer
+from thinwire.methods._transfers import Transfer
 
 _REMEMBERED = 5
 """Measurements, of which the median counts. An evaluation or a stall changes only one or two."""
@@ -31,10 +31,10 @@ _RETURN = 1.2
 _GROWTH = 2
 """The most by which a round outgrows the last. A shaper lets a short burst pass at once."""
 
-_LEAST_BYTES = 256
-"""Of a round. Fewer would be mostly headers."""
+_HEADERS = 320
+"""The bytes of a round's news and headers, for each other rank. The signs get at least half as many."""
 
-_LEAST_SECONDS, _JITTER = 0.1, 0.005
+_LEAST_SECONDS, _JITTER = 0.04, 0.005
 """On the real wire, a round's bytes get at least the first, and each timing loses the second. A
 busy processor, or Python's turns between threads, would otherwise pass for a narrow link."""
 
@@ -48,54 +48,56 @@ class Reading(NamedTuple):
     Attributes:
         step: one of its steps.
         bit_time: a round on the wire, for each bit that it carries of every weight.
-        fixed: the rest of a round, which is latency and coding.
     """
 
     step: float = 0.0
     bit_time: float = 0.0
-    fixed: float = 0.0
 
 
 class RoundForm(NamedTuple):
-    """What a round carries.
+    """What a rank's round carries.
 
     Attributes:
         bits: for each weight.
         density: the share of the weights whose signs travel, or 0 if all travel in 4 bits.
-        num_groups: the fragments' signs travel in so many messages.
+        most_rounds: so many may be under way at once. More would only queue on the link.
     """
 
     bits: float = DENSE_BITS
     density: float = 0.0
-    num_groups: int = LEAST_GROUPS
+    most_rounds: int = 2
 
 
 class Steering:
-    """One rank's measurements, and the ranks' choice. Only `note_step` is the worker's.
+    """One rank's measurements, and its choice.
 
     Args:
         numel: the weights of the model.
-        min_steps: in which a round should end.
+        min_steps: from one of this rank's offers to the next.
         max_steps: in which the link must carry an average.
+        may_thin: whether a slow link gets signs.
         is_simulated: whether times are exact.
 
     Attributes:
-        form: that of the last round.
-        has_thinned: whether any round has carried signs.
+        form: that of the last offer.
+        readings: the newest of each living rank.
+        latency: the seconds of a round without bytes.
     """
 
-    def __init__(self, numel: int, min_steps: int, max_steps: int, is_simulated: bool):
+    def __init__(
+        self, numel: int, min_steps: int, max_steps: int, may_thin: bool, is_simulated: bool
+    ):
         self.form = RoundForm()
-        self.has_thinned = False
-        self._numel = numel
+        self.readings: Mapping[int, Reading] = {}
+        self.latency = 0.0
+        self._numel = max(numel, 1)
         self._min_steps = min_steps
+        self._may_thin = may_thin
         self._least_seconds = 0.0 if is_simulated else _LEAST_SECONDS
         self._jitter = 0.0 if is_simulated else _JITTER
-        self._least_bits = max(least_bits(min_steps, max_steps), 8 * _LEAST_BYTES / max(numel, 1))
+        self._least_bits = least_bits(min_steps, max_steps)
         self._steps: deque[float] = deque(maxlen=_REMEMBERED)
         self._bit_times: deque[float] = deque(maxlen=_REMEMBERED)
-        self._fixed: deque[float] = deque(maxlen=_REMEMBERED)
-        self._bit_time = 0.0
 
     @property
     def probe_bytes(self) -> int:
@@ -105,48 +107,64 @@ class Steering:
     @property
     def reading(self) -> Reading:
         """This rank's."""
-        measured = (self._steps.copy(), self._bit_times, self._fixed)
+        measured = (self._steps.copy(), self._bit_times.copy())
         return Reading(*(statistics.median_low(each) if each else 0.0 for each in measured))
 
+    @property
+    def step_times(self) -> list[float]:
+        """Those of the ranks that have one."""
+        return [each.step for each in self.readings.values() if each.step] or [0.0]
+
+    @property
+    def _bit_time(self) -> float:
+        """The slowest link holds up all."""
+        return max((each.bit_time for each in self.readings.values()), default=0.0)
+
+    @property
+    def round_seconds(self) -> float:
+        """The time of a round in the present form."""
+        return self.latency + self.form.bits * self._bit_time
+
     def note_step(self, seconds: float) -> None:
-        """The worker has taken a step, and not waited for an average in that time."""
+        """The worker has taken a step, and not waited for another rank in that time."""
         self._steps.append(seconds)
 
-    def timer_for(self, count: int) -> WireTimer:
-        """For a sum of so many weights in the present form, or with 0 for the probe."""
-        return WireTimer(least_bytes=self.form.bits * count / 8 / 4, jitter=self._jitter)
+    def transfer(self, is_paced: bool, held_until: Callable[[], float]) -> Transfer:
+        """For a round in the present form."""
+        least_bytes = min(self.form.bits * self._numel / 8 / 4, self.probe_bytes)
+        pace = is_paced * self._bit_time * 8 / self._numel
+        return Transfer(least_bytes, self._jitter, pace, held_until)
 
-    def note_wire(self, timer: WireTimer) -> None:
-        """A sum or a probe has ended."""
-        if timer.byte_time is not None:
-            self._bit_times.append(timer.byte_time * self._numel / 8)
+    def note_wire(self, transfer: Transfer) -> None:
+        """A round or a probe has ended."""
+        if transfer.byte_time is not None:
+            self._bit_times.append(transfer.byte_time * self._numel / 8)
 
-    def note_round(self, seconds: float) -> None:
-        """A round in the present form has ended."""
-        # A stall in the one sum that was timed didn't hold up all of them. A round of signs bounds
-        # nothing, since it is short on any link if few weights move.
-        if self._bit_times and not self.form.density:
-            self._bit_times[-1] = min(self._bit_times[-1], seconds / self.form.bits)
-        self._fixed.append(max(seconds - self.form.bits * self._bit_time, 0.0))
+    def choose(self, step: float, is_waiting: bool) -> RoundForm:
+        """The form of the next offer.
 
-    def choose(self, readings: Collection[Reading]) -> RoundForm:
-        """The next round's form, given all ranks' readings."""
-        # The fastest rank drifts furthest in a round, and the slowest link holds up all.
-        step = min((each.step for each in readings if each.step), default=0.0)
-        self._bit_time = max(each.bit_time for each in readings)
-        fixed = min(each.fixed for each in readings)
-        last, self.form = self.form, RoundForm()
-        if not (step and self._bit_time):
+        Args:
+            step: the seconds from one step of the ranks to the next.
+            is_waiting: whether each step waits for its own round.
+        """
+        last, bit_time = self.form, self._bit_time
+        if not (step and bit_time):
+            self.form = RoundForm(most_rounds=MOST_ROUNDS if self.latency > step else 2)
             return self.form
-        seconds = max(wire_seconds(self._min_steps * step, fixed), self._least_seconds)
-        bits = seconds / self._bit_time
+        period = self._min_steps * step
+        seconds = max(wire_seconds(period, self.latency), self._least_seconds)
+        headers = 8 * _HEADERS * (len(self.readings) - 1) / self._numel
+        bits = seconds / bit_time - headers
         if last.density:
             bits = min(bits, _GROWTH * last.bits) if last.bits < MOST_SIGN_BITS else bits / _RETURN
-        bits = max(bits, self._least_bits)
-        if bits < SIGNS_BELOW:
+        bits = max(bits, self._least_bits, headers / 2, is_waiting * WAITING_BITS)
+        density = 0.0
+        if bits < SIGNS_BELOW and self._may_thin:
             bits = min(bits, MOST_SIGN_BITS)
-            latency = fixed / (last.num_groups + 1)  # the news take one too
-            num_groups = max(num_messages(bits * self._bit_time, latency), LEAST_GROUPS)
-            self.form = RoundForm(bits, density_of(bits), num_groups)
-            self.has_thinned = True
+            density = density_of(bits)
+        else:
+            bits = DENSE_BITS
+        # A further round hides the latency, and another the ranks' uneven steps.
+        further = (self.latency + step) / max((bits + headers) * bit_time, period)
+        self.form = RoundForm(bits, density, min(int(1.2 + further), MOST_ROUNDS))
         return self.form

@@ -62,7 +62,7 @@ class Continuous(Method):
     """
 
     max_steps: int = 32
-    min_steps: int = 2
+    min_steps: int = 1
     fragments: int = 4
     lr_scale: float = 1.0
     pace: Literal["auto", "equal", "speed"] = "auto"
@@ -128,22 +128,22 @@ class Continuous(Method):
         w.evaluate(w.plan.steps)
 
     def _train_beside_stream(self, w: Worker) -> None:
-        with Stream(w, self.fragments, self.min_steps, self.max_steps, self.signs) as stream:
-            for batch in self._batches(w, stream):
-                stream.begin_step()
-                w.apply(w.gradient(batch), self.lr_scale)
-                stream.end_step(batch.weight)
-            stream.flush()
-
-    def _batches(self, w: Worker, stream: Stream) -> Iterator[Batch]:
         """A script's loop assigns its batches itself. In a task, the method does."""
         is_task = w.plan.steps < math.inf
-        if not is_task and self.pace == "speed":
-            return w.batches()
         # A task's checkpoints need steps that all workers pass.
-        if is_task and self.pace != "equal" and w.before_step is None:
-            return _on_demand(w, stream)
-        return _in_step(w, lambda: stream.keep_near(self.max_steps))
+        is_on_demand = is_task and self.pace != "equal" and w.before_step is None
+        is_by_speed = is_on_demand or (self.pace == "speed" and not is_task)
+        with Stream(w, self, is_by_speed) as stream:
+            if is_by_speed:
+                batches = _on_demand(w, stream) if is_task else w.batches()
+            else:
+                batches = _in_step(w, stream.keep_near)
+            for batch in batches:
+                stream.begin_step()
+                grad_P = w.gradient(batch)
+                w.apply(grad_P, self.lr_scale)
+                stream.end_step(batch.weight, grad_P)
+            stream.flush()
 
 
 def _in_step(w: Worker, after_step: Callable[[], None]) -> Iterator[Batch]:

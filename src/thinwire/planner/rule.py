@@ -20,7 +20,6 @@ from thinwire._base.advice import method_words
 from thinwire._base.thin_rounds import (
     AVERAGE_BITS,
     DENSE_BITS,
-    LEAST_GROUPS,
     MOST_SIGN_BITS,
     SIGNS_BELOW,
     least_bits,
@@ -35,7 +34,7 @@ TOLERANCE = 2.0
 """Percent above DDP's final held-out loss that still count as near it."""
 
 # The defaults of `methods.Continuous`, which can't be imported without torch.
-MIN_STEPS = 2
+MIN_STEPS = 1
 """At most one round begins in so many steps, so that a fast link doesn't waste time on coding."""
 
 MAX_STEPS = 32
@@ -275,7 +274,7 @@ def _continuous(situation: Situation) -> Option:
     message_latency = one_way * (1 if situation.num_hosts == 2 else 2)
     bit_time = situation.transfer_time / DENSE_BITS
 
-    latency = LEAST_GROUPS * message_latency
+    latency = message_latency
     seconds = wire_seconds(MIN_STEPS * min(times), latency)
     most_steps = situation.max_round_steps
     if seconds < SIGNS_BELOW * bit_time:

@@ -486,6 +486,14 @@ class SocketComm(Comm):
             self._run.block(waiter, time.monotonic() + pause)
             waiter.ready = False
 
+    def sleep(self, seconds: float) -> None:
+        """See `Comm`. While a task sleeps, the other tasks of its thread go on."""
+        if self._key is None:
+            time.sleep(seconds)
+            return
+        end = time.monotonic() + seconds
+        self.until(lambda: time.monotonic() >= end, seconds)
+
     def look_now(self) -> None:
         """End the pause of this program's `until`. Any thread may call."""
         with self._loop.lock:

@@ -18,7 +18,6 @@ from dataclasses import replace
 from functools import partial
 
 from thinwire._base.advice import method_words
-from thinwire._base.thin_rounds import num_messages
 from thinwire.loop.auto._drift import GradientSigns
 from thinwire.loop.auto._merges import MergeCheck
 from thinwire.loop.auto._reviews import Reviews, TimesReport
@@ -33,19 +32,10 @@ from thinwire.loop.hooks._base import open_hooks
 from thinwire.loop.record._journal import say
 from thinwire.methods import SSGD, Auto, Continuous, Method, load_method
 from thinwire.methods._fitting import Facts, fitted
-from thinwire.methods._stream import averages_of
 from thinwire.methods.auto import chooses_pace
 from thinwire.methods.table import method_from_repr, settings_of
 from thinwire.planner.kinds import Kind, kind_of
-from thinwire.planner.rule import (
-    AS_FAST,
-    MIN_STEPS,
-    TOLERANCE,
-    Advice,
-    Option,
-    Situation,
-    advise,
-)
+from thinwire.planner.rule import AS_FAST, Advice, Option, Situation, advise
 from thinwire.wire._survivors import among_survivors
 from thinwire.wire.base import Comm
 
@@ -61,15 +51,6 @@ _UNEVEN = 1.15
 
 _SLOW_WAITS = 0.2
 """The part of an exact step in which even the slowest rank waits, if the link is timed again."""
-
-_WATCHED_STEPS = 64
-"""Steps over which the averages of `continuous` are counted."""
-
-_SLOWER = 2
-"""An average must take so many times as long as was last announced, for a further line."""
-
-_MOST_FRAGMENTS = 256
-"""Each step looks at all of them."""
 
 _STORED = ("auto", "ssgd", "continuous", "localsgd", "diloco", "streaming", "sparseloco")
 """The methods that a checkpoint of `auto` may hold, also one of an earlier release."""
@@ -124,10 +105,7 @@ class Chooser:
         self._signs = GradientSigns()
         self._usual_wait = 0.0
         self._had_doubts = False
-        self._has_warned = False
         self._cause = ""
-        self._longest_round = 0.0  # unknown
-        self._counted = 0, 0.0  # a step, and the averages up to it
 
     def adopt(self, saved: str, size: int, steps: int) -> None:
         """See `Choosing`. The rounds that an earlier release has chosen stay to the end."""
@@ -205,10 +183,8 @@ class Chooser:
             return
         if self._is_reviewing and not self._first.method.follows_speed:
             self._timer.end()
-        if isinstance(self._first.method, Continuous):
-            self._watch_rounds()
-            if self._signs.is_watching:
-                self._signs.add(max((x.flat.grad_P for x in self._loops), key=len))
+        if isinstance(self._first.method, Continuous) and self._signs.is_watching:
+            self._signs.add(max((x.flat.grad_P for x in self._loops), key=len))
         if not self._first.method.follows_speed:
             self.after_round()
 
@@ -246,7 +222,6 @@ class Chooser:
             opening = "for a further model, auto chose" if is_further else "auto chose"
             text = self._with_settings(advice).announce(opening)
             brief = self._briefly(advice, opening, is_link_new=False)
-            self._repeat_at_the_end(advice.risk)
         elif situation.by_speed:
             text = f"faster ranks take more steps, which is up to {gain:.1f} times as fast."
         obstacle = self._division.step_obstacle
@@ -403,14 +378,10 @@ class Chooser:
         else:
             # The first steps may show the training's length. From then on its settings stay.
             if isinstance(self._asked, Auto) and (self.pending or method.exact):
-                assert self._link is not None
-                method = _fitted(replace(situation, exchange=self._link.exchange))
+                method = _fitted(situation)
             assert isinstance(method, Continuous)
             method = replace(method, pace="speed" if situation.by_speed else self._asked.pace)
             self._are_apart = True
-            self._longest_round = situation.longest_round
-            if advice.warning and isinstance(self._asked, Auto):  # which the choice tells
-                self._longest_round = _SLOWER * advice.best.average_steps
         self._division.speeds = [1 / seconds for seconds in situation.step_times]
         if method != self._first.method:
             self._switch(method)
@@ -422,7 +393,6 @@ class Chooser:
             loop.switch(method, rules_for(method, *self._rules))
             for name in set(vars(loop.worker.state)) - set(loop.worker.over_ranks):
                 delattr(loop.worker.state, name)  # of the method before
-        self._counted = self._first.steps, 0.0
 
     def _length(self) -> int:
         """Steps of the whole training; 0 if unknown."""
@@ -436,7 +406,6 @@ class Chooser:
         self._is_reviewing = isinstance(self._first.method, SSGD | Continuous)
         self._reviews.restart(steps)
         self._timer.clear()
-        self._counted = steps, averages_of(self._first.worker)
 
     def after_round(self) -> None:
         """See `Choosing`. Holds a review if one is due."""
@@ -464,7 +433,10 @@ class Chooser:
                 "differ. Local steps may then end 10 % and more above DDP's loss. Mix the data "
                 f"among the ranks, or take exact gradients with {method_words('ssgd')}"
             )
-            self._repeat_at_the_end("the ranks' data seem to differ, so the loss may end higher")
+            self._first.cautions.given.append(
+                "the ranks' data seem to differ, so the loss may end higher. At equal loss, the "
+                "gain would be smaller"
+            )
         method = self._first.method
         times = [report.step_time for report in reports]
         if method.follows_speed or self._merge_obstacle or not all(times):
@@ -493,42 +465,8 @@ class Chooser:
                 opening += " auto changes to"
                 brief = self._briefly(advice, opening, is_link_new=True)
                 self._say(self._with_settings(advice).announce(opening), brief)
-                self._repeat_at_the_end(advice.risk)
             else:
                 self._say(f"{opening} faster ranks take more steps", [])
-
-    def _watch_rounds(self) -> None:
-        """Say when an average of `continuous` has grown long. Rank 0 counts them by itself."""
-        steps, averages = self._first.steps, averages_of(self._first.worker)
-        began, before = self._counted
-        if steps - began < _WATCHED_STEPS and averages >= before:
-            return
-        self._counted = steps, averages
-        if averages < before or self._comm.rank:
-            return
-        if not self._longest_round:  # a resumed run hasn't asked the rule
-            ranks = (1.0,) * self._comm.size
-            known = self._kind().fields(None)
-            situation = Situation(step_times=ranks, num_params=1, exchange=0.0, **known)
-            self._longest_round = situation.longest_round
-        length = (steps - began) / (averages - before + 1)
-        if length > max(self._longest_round, _SLOWER * MIN_STEPS):
-            self._longest_round = _SLOWER * length
-            risk = (
-                f"by step {steps} the link allows only one average in {length:.0f} steps, so the "
-                f"loss may end more than {TOLERANCE:g} % above DDP's"
-            )
-            self._say(
-                f"{risk}. Use a faster link, or exact gradients with {method_words('ssgd')} if "
-                "the loss matters more than time"
-            )
-            self._repeat_at_the_end(risk)
-
-    def _repeat_at_the_end(self, risk: str) -> None:
-        """The summary's times are for equal samples, and would otherwise pass for a pure gain."""
-        if risk and not self._has_warned:
-            self._has_warned = True
-            self._first.cautions.given.append(f"{risk}. At equal loss, the gain would be smaller")
 
     def _say(self, text: str, brief: Sequence[str] | None = None) -> None:
         say(text, self._comm, self._first.journal, brief)
@@ -541,18 +479,14 @@ def _endpoints() -> list[Comm]:
 
 
 def _fitted(situation: Situation) -> Method:
-    """`continuous` with the settings that suit the training, and fragments that suit the link."""
+    """`continuous` with the settings that suit the training."""
     facts = Facts(
         ranks=len(situation.step_times),
         steps=situation.steps or 0,
         rate=situation.rate,
         embeddings=situation.embeddings,
     )
-    method = fitted(Continuous, facts)
-    # A slower link gets signs, whose rounds take no longer than that.
-    seconds = min(situation.transfer_time, MIN_STEPS * min(situation.step_times))
-    fragments = min(num_messages(seconds, situation.latency), _MOST_FRAGMENTS)
-    return replace(method, fragments=fragments) if fragments > situation.num_fragments else method
+    return fitted(Continuous, facts)
 
 
 def _gain_by_speed(step_times: Sequence[float]) -> float:

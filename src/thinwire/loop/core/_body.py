@@ -28,8 +28,9 @@ from thinwire.errors import NonFiniteError
 from thinwire.loop.base._optimizer import OptimizerPatch, state_tensors
 from thinwire.loop.core._overlap import Overlap
 from thinwire.loop.core._states import Request, State
-from thinwire.loop.record._journal import Journal, Values
+from thinwire.loop.record._journal import Journal, Values, say
 from thinwire.methods import Method
+from thinwire.methods._gap import Backward
 from thinwire.methods.meetings import Place
 from thinwire.methods.serving import Served
 from thinwire.wire.base import Comm
@@ -59,6 +60,7 @@ class LoopBody:
     Attributes:
         state: where the program is paused; IN_METHOD while it isn't.
         place: where the script is, for a server that must not block the script's barriers.
+        backward: what the backward passes of the step under way have seen.
         in_step: whether all ranks of a method by speed are known to pass this step number.
         journal: the loop's journal, if it has one.
         weighs_updates: whether the method takes local steps, and so gets `weigh_updates`' sizes.
@@ -85,6 +87,7 @@ class LoopBody:
         self.plan = plan
         self.done = 0
         self.place = Place(0)
+        self.backward = Backward()
         self.in_step = False
         self.weighs_updates = False
         self._sizes: tuple[int, ...] = ()
@@ -287,6 +290,10 @@ class LoopBody:
         if "loss" in values and "accuracy" not in values:  # with one it is a test's
             loss = values["loss"]
             self._loss = loss.detach() if isinstance(loss, torch.Tensor) else loss
+
+    def say(self, text: str) -> None:
+        """Print a line on each host, and record it. All ranks call."""
+        say(text, self.comm, self.journal)
 
     def log(self, values: dict[str, float]) -> None:
         """To the journal, if there is one, and to the logger "thinwire.loop", at level DEBUG."""

@@ -52,6 +52,7 @@ from thinwire.loop.base._equalize import (
 from thinwire.loop.base._optimizer import OptimizerPatch
 from thinwire.loop.base._settings import adopt, settings_of
 from thinwire.loop.base._wrappers import how_to_begin_again
+from thinwire.loop.core._backward import BackwardWatch
 from thinwire.loop.core._body import LoopBody, ServedBody
 from thinwire.loop.core._division import Division
 from thinwire.loop.core._global_step import GlobalStep
@@ -78,9 +79,9 @@ from thinwire.loop.observer._calls import Forward, Kind, kind_of_pass
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
 from thinwire.loop.record._cost import ForwardCost
-from thinwire.loop.record._journal import Journal, Values, say
+from thinwire.loop.record._journal import Journal, Values
 from thinwire.loop.record._stats import Counts, Stats
-from thinwire.methods import Auto, Method
+from thinwire.methods import Auto, Continuous, Method
 from thinwire.methods.harm import Cautions
 from thinwire.runtime import MethodState, Runner
 from thinwire.runtime.frozen import note_origin
@@ -222,6 +223,7 @@ class Loop:
         self._counts = Counts(method, flat, comm)
         self._watches_forward = False
         self._loss: torch.Tensor | None = None
+        self._backward = BackwardWatch(flat)
         self._changes = ChangeDetector(model, optimizer)
         self._optimizer_patch = OptimizerPatch(optimizer)
         self._plan = Plan(
@@ -347,7 +349,7 @@ class Loop:
 
     def say(self, text: str) -> None:
         """Print a line on each host, and record it. All ranks call."""
-        say(text, self.comm, self.journal)
+        self.body.say(text)
 
     def _share_data_sizes(self) -> None:
         """Give the method every rank's number of samples, if all ranks know theirs. Blocks."""
@@ -427,6 +429,8 @@ class Loop:
             self.stops.append(self.length.watch_loaders())
         if self.method.takes_loss:
             self.stops.append(observer.loss.listen(Listener.METHOD, self._add_loss))
+        if several and isinstance(self.method, Auto | Continuous):
+            self.stops.append(observer.backward.listen(Listener.METHOD, self._on_backward))
         if self._cost is not None:
             self._cost.attach(self.model)
             self.stops.append(self._cost.detach)
@@ -468,6 +472,11 @@ class Loop:
             if self.is_settled:
                 self.runner.advance(Request.FORWARD)
 
+    def _on_backward(self, plain: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        if isinstance(self.method, Continuous):
+            return self._backward.on_backward(plain, *args, **kwargs)
+        return plain(*args, **kwargs)
+
     def _add_loss(self, loss: torch.Tensor) -> None:
         """Under accumulation each pass has its share of the step's loss, so their sum is that."""
         share = loss.float().sum()
@@ -497,6 +506,7 @@ class Loop:
         follow_moves(self.flat)
         self.flat.begin_step()
         self._loss = None  # of a step that was skipped
+        self._backward.clear()
         self.decisions.zeroed(set_to_none)
 
     def on_step(self, closure: Any) -> Any:
@@ -569,6 +579,7 @@ class Loop:
         """Run a step of the script's loop, whose gradient is in the flat vector. Blocks."""
         self._first_batches.step()
         self.global_step.begin_step()
+        self.body.backward = self._backward.take()
         if self._loss is not None:
             self.body.see({"loss": self._loss})
             # A simulation compares methods, which must all have the same kind of loss.

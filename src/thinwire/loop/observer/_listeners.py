@@ -80,7 +80,8 @@ AFTER_FORWARD = (Listener.MUTING, Listener.RECORD)
 AFTER_WRAPPER = (Listener.HOOKING, Listener.UNEQUAL, Listener.ON_DEMAND)
 
 SCALING = (Listener.GRADIENTS, Listener.BUCKETS)
-BACKWARD = (Listener.UNEQUAL, Listener.LAUNCHER)  # the former weights the gradient
+# UNEQUAL weights the gradient, and METHOD needs the loss that belongs to it.
+BACKWARD = (Listener.UNEQUAL, Listener.LAUNCHER, Listener.METHOD)
 LOSS = (
     Listener.UNEQUAL,
     Listener.START,

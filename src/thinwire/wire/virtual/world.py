@@ -154,7 +154,7 @@ class World:
         finally:
             gc.unfreeze()
             self.clock.clear()
-            for fiber in self._programs.values():
+            for fiber in list(self._programs.values()):  # one may start another as it ends
                 fiber.kill()
             self._programs.clear()
         return results

@@ -1,0 +1,80 @@
+"""Notes the loss and the size of the gradient as the backward passes leave them.
+
+A method that compares a gradient with its loss needs both before a GradScaler, a clipping or the
+script itself has scaled the gradient. Comparing a sample's norm then and at the step covers all of
+these. Nothing here waits for a GPU.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from thinwire._base.fibers import inside_backward
+from thinwire._base.flat import Flat
+from thinwire._base.torch_internals import tree_leaves, version
+from thinwire.methods._gap import Backward
+
+_TENSORS, _VALUES = 6, 4096
+"""The sample has about so many values from each of so many gradients."""
+
+
+class BackwardWatch:
+    """Follows the backward passes that reach some parameters.
+
+    Args:
+        flat: has those parameters.
+    """
+
+    def __init__(self, flat: Flat):
+        self._flat = flat
+        self._loss: torch.Tensor | None = None
+        self._norm: torch.Tensor | None = None
+
+    def on_backward(self, plain: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Goes around `torch.autograd.backward`."""
+        if inside_backward():  # that of a checkpointed layer
+            return plain(*args, **kwargs)
+        before = self._versions()
+        plain(*args, **kwargs)
+        if self._versions() == before:  # the loss of another model
+            return None
+        given = dict(zip(("tensors", "grad_tensors"), args, strict=False)) | kwargs
+        outputs = tree_leaves(given["tensors"])
+        weights = tree_leaves(given.get("grad_tensors")) + [None] * len(outputs)
+        for output, weight in zip(outputs, weights, strict=False):
+            if isinstance(output, torch.Tensor):
+                values = output.detach() if weight is None else output.detach() * weight
+                loss = values.as_subclass(torch.Tensor).sum(dtype=torch.float32)
+                loss = loss.to(self._flat.params_P.device)
+                self._loss = loss if self._loss is None else self._loss + loss
+        self._norm = self._sample_norm()
+        return None
+
+    def clear(self) -> None:
+        """The gradients are zero again."""
+        self._loss = self._norm = None
+
+    def take(self) -> Backward:
+        """What is known of the step that the optimizer is about to take."""
+        loss, before = self._loss, self._norm
+        self.clear()
+        if loss is None:
+            return Backward()
+        if before is None or (now := self._sample_norm()) is None:
+            return Backward(loss)
+        return Backward(loss, (before / now).nan_to_num(1.0, math.inf))
+
+    def _versions(self) -> list[Any]:
+        grads = (param.grad for param in self._flat.params)
+        return [grad is not None and (id(grad), version(grad)) for grad in grads]
+
+    def _sample_norm(self) -> torch.Tensor | None:
+        params = self._flat.params
+        grads = (param.grad for param in params[:: -(-len(params) // _TENSORS) | 1])
+        dense = (grad for grad in grads if grad is not None and not grad.is_sparse)
+        samples = [grad.reshape(-1)[:: grad.numel() // _VALUES | 1].float() for grad in dense]
+        return torch.linalg.vector_norm(torch.cat(samples)) if samples else None
