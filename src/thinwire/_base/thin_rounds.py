@@ -20,7 +20,7 @@ AVERAGE_BITS = 1.0
 """So many bits of signs for each weight count as one average. A link that can't carry these within
 `max_steps` makes the workers wait, or their weights would drift apart without bound."""
 
-WAITING_BITS = float(os.environ.get("WBITS", 0.5))
+WAITING_BITS = float(os.environ.get("WBITS", 1.0))
 """The least bits for each weight while the steps wait for their rounds. A thinner round would leave
 most of the drift that they wait to be rid of."""
 

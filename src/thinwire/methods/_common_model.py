@@ -73,7 +73,8 @@ class Offer:
     Attributes:
         step: the worker's steps up to then.
         num_steps: those since its last offer.
-        worth: the most steps that count as averaged by it. Signs are only a part of an average.
+        averages: the part of an average that it counts for, which is 1 unless it has few signs.
+        worth: the most steps that count as averaged by it.
         density: the share of the weights whose signs travel, or 0 if all travel in 4 bits.
         share: the worker's weight in the sum.
         shares: all workers' samples in a step.
@@ -83,6 +84,7 @@ class Offer:
 
     step: int
     num_steps: int
+    averages: float
     worth: float
     density: float
     share: float
@@ -312,11 +314,15 @@ class CommonModel:
 
 
 def _lateness(own: Offer | None, step: int) -> float:
-    """The gradients that were taken at the drift which a sum takes back, in the mean of the offer's
-    steps. It is 0 if the offer holds this very step, whose gradient has then caused that drift."""
+    """The gradients that were taken at the drift which a sum takes back, in the mean. It is 0 if
+    the offer holds this very step, whose gradient has then caused that drift."""
     if own is None:
         return 1.0
-    return step - own.step + max(own.num_steps - 1, 0) / 2 if step > own.step else 0.0
+    if step == own.step:
+        return 0.0
+    # A change waits for the next offer and, if it is small, for a whole average of signs.
+    unsent = own.num_steps * (1 / own.averages - 1) + max(own.num_steps - 1, 0) / 2
+    return unsent + step - own.step
 
 
 def _beside(theta_P: torch.Tensor, x: torch.Tensor) -> torch.Tensor:

@@ -296,11 +296,12 @@ class Stream:
         if self._jump is not None:
             return None
         w = self._w
-        worth = self._method.max_steps * form.bits / AVERAGE_BITS if form.density else math.inf
+        averages = min(form.bits / AVERAGE_BITS, 1.0)
         offer = Offer(
             step=self._steps,
             num_steps=self._steps - self._offered,
-            worth=worth,
+            averages=averages,
+            worth=self._method.max_steps * averages if form.density else math.inf,
             density=form.density,
             share=self._share,
             shares=w.plan.shares,
