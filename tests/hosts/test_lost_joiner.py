@@ -244,7 +244,7 @@ def test_the_survivors_agree_on_loaded_weights_although_their_sender_is_lost(pc)
 
 THIN = """
 import os, time, torch, torch.distributed as dist
-from thinwire.methods import _coded_sums, _steering
+from thinwire.methods import _coded_changes, _steering
 
 _steering.SIGNS_BELOW, _steering.MOST_SIGN_BITS, _steering._JITTER = torch.inf, 0.5, 0
 dist.init_process_group("gloo")
@@ -256,7 +256,7 @@ optimizer = torch.optim.SGD(model.parameters(), 0.2)
 torch.manual_seed(rank)
 for step in range(150):
     if step == 20 and rank == 1:  # the others then wait for the part that it owns
-        _coded_sums.SparseSigns.add_up = lambda *_: os._exit(9)
+        _coded_changes.Changes.add_up = lambda *_: os._exit(9)
     time.sleep(0.01)
     optimizer.zero_grad()
     x = torch.randn(64, 64)

@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 import thinwire as tw
 from thinwire.loop.core._running import running
 from thinwire.loop.shared import _sharing
-from thinwire.methods import _steering, _stream
+from thinwire.methods import _gap, _steering, _stream
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("on_hosts")]
 on_two_and_three = pytest.mark.parametrize("num_hosts", [2, 3])
@@ -204,24 +204,59 @@ def test_a_rank_with_fewer_batches_holds_up_no_other():
     one_model(script.net)
 
 
-def test_no_fragment_leaves_during_a_collective_of_the_script(monkeypatch):
+def test_no_round_leaves_during_a_collective_of_the_script(monkeypatch):
     monkeypatch.setattr(_stream, "_LONGEST_HOLD", 60.0)
+    monkeypatch.setattr(_gap, "_LIMIT", torch.inf)  # no step may wait for a round that is held
     script = Script().train(12)
     stream = running[0].worker.under_way["stream"]
     dist.all_reduce(torch.ones(1))
-    if tw.rank() == 0:  # it waits in the collective, while the other rank asks for rounds
-        before = stream._taken
+    if tw.rank() == 0:  # it waits in the collective, while the other rank asks for a round
         dist.all_reduce(torch.ones(1))
     else:
         time.sleep(0.5)
-        before = stream._taken
-        stream._ask()
+        held = stream._rounds.begin(None)
         time.sleep(0.5)
-        assert stream._taken <= before + 1
+        assert not held.done
         dist.all_reduce(torch.ones(1))
+        held.wait(30)
     script.train(4)
     tw.finish()
-    assert stream._taken > before + 1
+
+
+def sharp_head(ranks, rank, make_model):
+    """Trains a linear head at half of the highest rate that DDP bears. Returns its final error."""
+    random = torch.Generator().manual_seed(0)
+    hidden = torch.randn(120 * 64, 24, generator=random)
+    x = (hidden @ torch.randn(24, 256, generator=random) / 5).relu()
+    y = (hidden @ torch.randn(24, 32, generator=random) / 5).tanh()
+    torch.manual_seed(0)
+    head = nn.Linear(256, 32)
+    model = make_model(head)
+    optimizer = torch.optim.SGD(head.parameters(), 0.8, momentum=0.9)
+    schedule = torch.optim.lr_scheduler.MultiStepLR(optimizer, [100])
+    scaler = torch.GradScaler("cpu")
+    for rows in torch.arange(len(x)).split(64):
+        optimizer.zero_grad()
+        for part in rows[rank::ranks].chunk(2):
+            scaler.scale(((model(x[part]) - y[part]).square().mean() - 3) / 2).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        schedule.step()
+    if ranks > 1:
+        tw.finish()
+    return (head(x) - y).square().mean().item()
+
+
+def test_a_rate_that_a_late_merge_does_not_bear_ends_at_ddps_error():
+    def hooked(head):
+        model = DistributedDataParallel(head)
+        tw.ddp_hook(model, method="continuous", pace="equal")
+        return model
+
+    with said(verbose=False) as messages:
+        error = sharp_head(2, tw.rank(), hooked)
+    assert error < 1.1 * sharp_head(1, 0, lambda head: head)
+    assert sum("waits for its own round" in text for text in messages()) == (tw.rank() == 0)
 
 
 def test_a_trainer_and_lightning_end_with_one_model():

@@ -117,7 +117,7 @@ class Fed:
         self.plan = plan
         self.rank = rank
         self.gradients = gradients
-        self.loss = float("nan")
+        self.loss, self.lr = float("nan"), 1.0
         self.directions: list[torch.Tensor] = []
         self.logged: list[dict[str, float]] = []
         self.params = torch.zeros_like(gradients[0])

@@ -127,9 +127,32 @@ def test_with_signs_the_ranks_wait_until_a_bit_for_each_weight_has_travelled(tra
     assert 0.9 * least < first.times[-1] - first.times[1] < 3 * least
 
 
-def test_with_equal_steps_a_fast_rank_stays_near_a_slow_one(train):
-    fast, slow = train(Continuous(max_steps=8, pace="equal"), steady(1.0, 5.0))
-    assert all(fast.times[step + 9] > slow.times[step] for step in range(STEPS - 9))
+def test_with_equal_steps_a_fast_rank_keeps_no_lasting_lead(train):
+    fast, slow = train(Continuous(pace="equal"), steady(1.0, 5.0))
+    assert all(fast.times[step + 6] > slow.times[step] for step in range(STEPS - 6))
+
+
+def test_a_save_of_the_faster_rank_costs_the_slower_one_no_time(train):
+    def saving(step):
+        return 20.0 if step == 10 else 0.5
+
+    _, slow = train(Continuous(pace="equal"), [saving, *steady(1.0)], round_seconds=0.1)
+    assert slow.times[-1] - slow.times[1] < STEPS - 1.5
+
+
+def test_a_rank_steps_on_while_a_slower_one_saves(train):
+    def saving(step):
+        return 50.0 if step == 10 else 2.0
+
+    slow, fast = train(Continuous(pace="equal"), [saving, *steady(1.0)], round_seconds=0.1)
+    assert 20 < sum(slow.times[9] < time < slow.times[10] for time in fast.times) < 32
+
+
+def test_steps_that_vary_by_a_third_hardly_wait(train):
+    seconds = 1 + 0.3 * torch.randn(2, STEPS, generator=torch.Generator().manual_seed(0))
+    ranks = train(Continuous(pace="equal"), [row.tolist().__getitem__ for row in seconds])
+    taken = max(rank.times[-1] - rank.times[1] for rank in ranks)
+    assert taken < 1.03 * seconds[:, 2:].sum(1).max() < 0.95 * seconds[:, 2:].amax(0).sum()
 
 
 @pytest.mark.parametrize("min_steps", [1, 2, 6])

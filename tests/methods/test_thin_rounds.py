@@ -167,7 +167,7 @@ def test_the_density_follows_a_link_that_changes():
 
     def forms(dense_seconds, count=8):
         steering.readings = {0: Reading(1.0, dense_seconds / DENSE_BITS), 1: Reading(1.0)}
-        return [steering.choose(1.0, is_waiting=False) for _ in range(count)]
+        return [steering.choose(1.0) for _ in range(count)]
 
     assert not forms(0.5)[-1].density
     assert forms(10.0)[0].bits * 10.0 / DENSE_BITS < 1
@@ -181,7 +181,7 @@ def test_the_density_follows_a_link_that_changes():
 def test_a_busy_processor_makes_no_round_of_short_steps_thin():
     steering = Steering(10**5, min_steps=1, max_steps=32, may_thin=True, is_simulated=False)
     steering.readings = {0: Reading(0.002, 0.03 / DENSE_BITS)}  # it has stalled for 30 ms
-    assert not steering.choose(0.002, is_waiting=False).density
+    assert not steering.choose(0.002).density
 
 
 @pytest.mark.parametrize("density", [0.005, 0.02, 0.1, 0.3, 0.4])

@@ -138,6 +138,11 @@ class CommonModel:
         return (bool(self._sums) or self._correction_P is not None) and not self._is_coding
 
     @property
+    def num_offers(self) -> int:
+        """The worker's offers that are under way."""
+        return len(self._offers)
+
+    @property
     def _is_coding(self) -> bool:
         """The task compares a copy of the weights with θ, so no merge may come in between."""
         return any(offer.weights for offer in tuple(self._offers))

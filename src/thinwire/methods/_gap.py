@@ -7,8 +7,8 @@ sum, negated, is the *gap*: the loss at the ranks' own weights above the loss at
 
 A late merge makes that drift unstable at about half of the learning rate that DDP bears, and no
 rule foresees it. So the ranks measure the gap, and wait for each round while it is large. Waiting
-ranks have no late merge to measure. They try again after a while, and wait twice as long if the gap
-comes back. A try costs little, since the next wait takes back the drift that it has caused.
+ranks have no late merge to measure. They try again after a while, unless the learning rate has
+risen, and wait twice as long if the gap comes back.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from __future__ import annotations
 import math
 import os
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Collection
 from typing import NamedTuple, Protocol, runtime_checkable
 
 import torch
@@ -26,14 +26,24 @@ from thinwire.wire.staging import HostCopy
 _LIMIT = float(os.environ.get("LIMIT", 0.02))
 """The gap, as a share of the loss, from which the ranks wait."""
 
+_LIMIT_AGAIN = float(os.environ.get("AGAIN", 0.01))
+"""The same after a wait, since the training is then known to be delicate."""
+
+_SOARING = float(os.environ.get("SOAR", 0.06))
+"""A gap that gets this far before the ranks can act has doubled in a step or two. So fast a drift
+also outgrows what a round of signs takes back, and a try at the same rate would do lasting harm."""
+
+_DECAYED = 0.7
+"""The part of its learning rate to which such a training must come down for a try."""
+
 _MEMORY = 0.9
 """What a step keeps of the earlier ones, in each running mean."""
 
 _FEWEST_STEPS = 5
 """The gap is spread over at least so many steps, since a single one has much noise."""
 
-_SHORTEST_WAIT, _LONGEST_WAIT = int(os.environ.get("WAIT", 32)), 512
-"""Rounds after which the ranks try to do without waiting."""
+_SHORTEST_WAIT, _LONGEST_WAIT = 32, 512
+"""Steps before a try."""
 
 _LEAST_SPREADS, _MOST_SPREADS = 1.0, 50.0
 """The loss counts as at least and at most so many times its usual change between two batches. It
@@ -41,22 +51,26 @@ may be near zero by chance or, with a constant term, have any size."""
 
 
 class Backward(NamedTuple):
-    """What a script's backward passes have seen in one step.
+    """What belongs to a step's gradient. Tensors may be on a GPU.
 
     Attributes:
-        loss: the sum of their losses, or NaN if it is unknown.
-        shrinkage: their gradient over the one that the optimizer has got, as after clipping.
+        loss: the sum of the backward passes' losses, or NaN if it is unknown.
+        rate: the learning rate.
+        shrinkage: their gradient over the one that is left after the step, as by clipping.
     """
 
     loss: torch.Tensor | float = math.nan
+    rate: torch.Tensor | float = 0.0
     shrinkage: torch.Tensor | float = 1.0
 
 
 @runtime_checkable
 class Script(Protocol):
-    """The body of a script's loop, with the `backward` of the step under way."""
+    """The body of a script's loop."""
 
-    backward: Backward
+    def take_backward(self) -> Backward:
+        """What belongs to the gradient of the step that the optimizer has just taken."""
+        ...
 
     def say(self, text: str) -> None:
         """Print a line on each host. All ranks call."""
@@ -69,55 +83,69 @@ class GapReport(NamedTuple):
     Attributes:
         gap: the sum of their gaps, as shares of the loss.
         steps: their number.
+        rate: the learning rate of the last one.
     """
 
     gap: float = 0.0
     steps: float = 0.0
+    rate: float = 0.0
+
+
+class Wait(NamedTuple):
+    """What the ranks have found. A checkpoint has it as a vector.
+
+    Attributes:
+        is_on: whether each step waits for its own round.
+        has_soared: whether that round must be dense.
+        steps_left: before the next try.
+        length: the steps that this wait, or the last one, began with.
+        rate: the learning rate at its beginning.
+    """
+
+    is_on: float = False
+    has_soared: float = False
+    steps_left: float = 0.0
+    length: float = 0.0
+    rate: float = 0.0
 
 
 class Gap:
     """Measures this rank's part of the gap, and decides from all ranks' reports whether to wait.
 
     Args:
-        waits: the rounds that the ranks have yet to wait for, and the length of that wait. It is
-            updated in place, so that a checkpoint has it.
-
-    Attributes:
-        size: the gap that has begun the last wait, as a share of the loss.
+        state: the fields of `Wait`, in main memory. It is updated in place.
     """
 
-    def __init__(self, waits: torch.Tensor):
-        self.size = 0.0
-        self._waits = waits.numpy()
+    def __init__(self, state: torch.Tensor):
+        self._state = state.numpy()  # a task may run under inference mode
         self._unread: deque[tuple[float, HostCopy]] = deque()
-        self._loss = self._spread = 0.0
+        self._loss = self._spread = self._rate = 0.0
         self._last_loss: float | None = None
         self._num_losses = 0
         self._gap = self._steps = 0.0
 
     @property
-    def is_large(self) -> bool:
-        """Whether each step should wait for its own round."""
-        return bool(self._waits[0] > 0)
+    def wait(self) -> Wait:
+        """What the ranks have found by the last round."""
+        return Wait(*self._state.tolist())
 
     def note_step(self, share: float, slope: torch.Tensor | float, backward: Backward) -> None:
         """The worker has merged corrections whose product with its gradient was `slope`."""
-        if not isinstance(slope, torch.Tensor):
-            slope = torch.zeros((), device=getattr(backward.loss, "device", "cpu"))
-        if not slope.is_meta:
-            loss = torch.zeros_like(slope) + backward.loss
-            self._unread.append((share, HostCopy(torch.stack([slope * backward.shrinkage, loss]))))
+        numbers = [slope * backward.shrinkage, backward.loss, backward.rate]
+        self._unread.append(
+            (share, HostCopy(*(torch.as_tensor(x, device=_device(x)) for x in numbers)))
+        )
 
     def report(self) -> GapReport:
         """The steps whose numbers have reached the host. It doesn't wait for a GPU."""
         gap = steps = 0.0
         while self._unread and self._unread[0][1].has_arrived():
             share, copy = self._unread.popleft()
-            slope, loss = copy.wait()[0].tolist()
+            slope, loss, self._rate = (math.nan if x.is_meta else float(x) for x in copy.wait())
             if math.isfinite(slope + loss) and (scale := self._scale_with(loss)):
                 gap -= share * slope / 2 / scale
-                steps += share
-        return GapReport(gap, steps)
+            steps += share
+        return GapReport(gap, steps, self._rate)
 
     def _scale_with(self, loss: float) -> float:
         """The size of the loss lately; 0 while it is unknown."""
@@ -130,22 +158,32 @@ class Gap:
         self._spread += weight * (abs(loss - last) - self._spread)
         return min(max(self._loss, _LEAST_SPREADS * self._spread), _MOST_SPREADS * self._spread)
 
-    def judge(self, reports: Iterable[GapReport]) -> None:
+    def judge(self, reports: Collection[GapReport]) -> None:
         """Take in all ranks' reports of a round. All have the same, and so decide alike."""
-        gap, steps = map(math.fsum, zip(*reports, strict=True))
-        if self.is_large:
-            self._waits[0] -= steps > 0
-            return
-        self._gap = self._gap * _MEMORY**steps + gap
+        steps = math.fsum(report.steps for report in reports)
+        rate = max(report.rate for report in reports)
+        self._gap = self._gap * _MEMORY**steps + math.fsum(report.gap for report in reports)
         self._steps = self._steps * _MEMORY**steps + steps
         # A drift that swings, and is merged several steps late, may show with either sign.
         size = abs(self._gap) / max(self._steps, _FEWEST_STEPS)
-        if TRACE is not None:
+        wait = self.wait
+        if TRACE is not None and not wait.is_on:
             TRACE.append(self._gap / max(self._steps, _FEWEST_STEPS))
-        if size > _LIMIT:
-            self.size = size
-            self._waits[:] = min(max(2 * self._waits[1], _SHORTEST_WAIT), _LONGEST_WAIT)
-            self._gap = self._steps = 0.0
+        if not wait.is_on and size > (_LIMIT_AGAIN if wait.length else _LIMIT):
+            length = min(max(2 * wait.length, _SHORTEST_WAIT), _LONGEST_WAIT)
+            wait = Wait(is_on=True, steps_left=length, length=length, rate=rate)
+        if wait.is_on:
+            # The reports of the last steps before a wait come during it.
+            has_soared = bool(wait.has_soared) or size > _SOARING
+            wait = wait._replace(has_soared=has_soared, steps_left=max(wait.steps_left - steps, 0))
+            if not wait.steps_left and rate <= wait.rate * (_DECAYED if has_soared else 1.0):
+                wait = Wait(length=wait.length)
+                self._gap = self._steps = 0.0
+        self._state[:] = wait
+
+
+def _device(x: torch.Tensor | float) -> torch.device | str:
+    return x.device if isinstance(x, torch.Tensor) else "cpu"
 
 
 TRACE = None

@@ -118,7 +118,7 @@ class _News(NamedTuple):
 
     @staticmethod
     def of(numbers: Sequence[float]) -> _News:
-        fields: list[Any] = [*numbers[:-4], Reading(*numbers[-4:-2]), GapReport(*numbers[-2:])]
+        fields: list[Any] = [*numbers[:-5], Reading(*numbers[-5:-3]), GapReport(*numbers[-3:])]
         return _News(*fields)
 
 
@@ -209,6 +209,11 @@ class Rounds:
     def num_under_way(self) -> int:
         """The rounds that have begun and not ended."""
         return self.num_begun - self._num_done
+
+    @property
+    def has_room(self) -> bool:
+        """Whether a further round may begin."""
+        return self.num_under_way < _NUM_KEYS // 2 - 1
 
     @property
     def is_asked(self) -> bool:
@@ -309,7 +314,7 @@ class Rounds:
         return seconds if seconds > 1e-6 else 0.0  # less might not move a simulated clock
 
     def _join(self) -> None:
-        if self.num_under_way >= _NUM_KEYS // 2 - 1:
+        if not self.has_room:
             self.wait(for_all=False)
         with self._lock:
             if self.is_asked:
@@ -329,7 +334,8 @@ class Rounds:
         jump = self._unsettled_jump(settled)
         return _News(
             work=status.work,
-            step=status.step,
+            # A worker that has ended passes no further step, so no jump should wait for it.
+            step=math.inf if self.has_ended else status.step,
             is_ending=status.is_ending,
             is_overdue=jump is not None and status.is_overdue,
             is_thin=offer is not None and offer.density > 0,
@@ -388,7 +394,7 @@ class Rounds:
         return terms
 
     def _take_in(self, comm: Comm, news: dict[int, _News]) -> None:
-        self._gap.judge(each.report for each in news.values())
+        self._gap.judge([each.report for each in news.values()])
         self._steering.readings = {rank: each.reading for rank, each in news.items()}
         self._has_thinned |= any(each.is_thin for each in news.values())
         self.needs_dense_round = self._has_thinned and all(x.is_ending for x in news.values())

@@ -15,7 +15,6 @@ from thinwire._base.thin_rounds import (
     MOST_ROUNDS,
     MOST_SIGN_BITS,
     SIGNS_BELOW,
-    WAITING_BITS,
     density_of,
     least_bits,
     wire_seconds,
@@ -32,7 +31,7 @@ _GROWTH = 2
 """The most by which a round outgrows the last. A shaper lets a short burst pass at once."""
 
 _HEADERS = 320
-"""The bytes of a round's news and headers, for each other rank. The signs get at least half as many."""
+"""The bytes of a round's news and headers, for each other rank."""
 
 _LEAST_SECONDS, _JITTER = 0.04, 0.005
 """On the real wire, a round's bytes get at least the first, and each timing loses the second. A
@@ -140,12 +139,12 @@ class Steering:
         if transfer.byte_time is not None:
             self._bit_times.append(transfer.byte_time * self._numel / 8)
 
-    def choose(self, step: float, is_waiting: bool) -> RoundForm:
+    def choose(self, step: float, least_bits: float = 0.0) -> RoundForm:
         """The form of the next offer.
 
         Args:
             step: the seconds from one step of the ranks to the next.
-            is_waiting: whether each step waits for its own round.
+            least_bits: for each weight, however long they take.
         """
         last, bit_time = self.form, self._bit_time
         if not (step and bit_time):
@@ -157,7 +156,11 @@ class Steering:
         bits = seconds / bit_time - headers
         if last.density:
             bits = min(bits, _GROWTH * last.bits) if last.bits < MOST_SIGN_BITS else bits / _RETURN
-        bits = max(bits, self._least_bits, headers / 2, is_waiting * WAITING_BITS)
+        if bits < max(
+            self._least_bits, headers / 2
+        ):  # so rounds get rarer, and mustn't be all headers
+            bits = max(self._least_bits, 3 * headers)
+        bits = max(bits, least_bits)
         density = 0.0
         if bits < SIGNS_BELOW and self._may_thin:
             bits = min(bits, MOST_SIGN_BITS)

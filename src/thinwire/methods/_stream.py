@@ -32,15 +32,15 @@ from thinwire import collectives
 from thinwire._base import clock
 from thinwire._base.flat import digest
 from thinwire._base.observing import explain, tell
-from thinwire._base.thin_rounds import AVERAGE_BITS
+from thinwire._base.thin_rounds import AVERAGE_BITS, DENSE_BITS, WAITING_BITS
 from thinwire.compress.few_bits import prepare_few_bits
 from thinwire.errors import DeadlineError, ThinwireError
 from thinwire.methods._common_model import CommonModel, Offer, has_room, parts_of
 from thinwire.methods._edits import Edit, EditWatch
-from thinwire.methods._gap import Backward, Gap, Script
+from thinwire.methods._gap import Backward, Gap, Script, Wait
 from thinwire.methods._jumps import Jump
 from thinwire.methods._round_tasks import Rounds, Settled, Status, numbers_in, numbers_packet
-from thinwire.methods._steering import RoundForm, Steering
+from thinwire.methods._steering import Reading, RoundForm, Steering
 from thinwire.methods.meetings import HasPlace
 from thinwire.units import format_time
 from thinwire.wire._survivors import among_survivors
@@ -136,8 +136,9 @@ class Stream:
         self._method = method
         self._is_by_speed = is_by_speed
         self._theta = w.remember_model("theta", on_host=True)
-        self._waits = w.remember("waits", torch.zeros(2, dtype=torch.int32, device="cpu"), "alike")
-        self._gap = Gap(self._waits)
+        nothing_found = torch.tensor(Wait(), dtype=torch.float64, device="cpu")
+        self._found = w.remember("wait", nothing_found, ranks="alike")
+        self._gap = Gap(self._found)
         self._steering = Steering(
             len(self._theta), method.min_steps, method.max_steps, method.signs, w.comm.simulated
         )
@@ -161,7 +162,7 @@ class Stream:
         self._num_jumps = 0
         self._merged = Settled()
         self._is_overdue = self._is_ending = self._is_waiting = False
-        self._has_told = False
+        self._has_told = self._has_sent_signs = False
         self._warnings: set[str] = set()
         self._places = {rank: 0.0 for rank in range(w.size) if rank != w.rank}
         self._paused: set[int] = set()
@@ -207,28 +208,30 @@ class Stream:
         self._share = share
         if not self._is_connected:
             self._connect()
-        self._grad_P, self._slope = grad_P, 0.0
+        self._grad_P = grad_P
         self._follow_gap()
         if self._is_waiting:
+            self._rounds.wait()
+        self._merge()
+        # What the waits below add to the slope counts for the next step.
+        backward = self._script.take_backward() if self._script else Backward(w.loss, w.replica.lr)
+        self._gap.note_step(share, self._slope, backward)
+        self._slope = 0.0
+        if self._is_waiting:
             self._take_own_round()
-        else:
-            self._merge()
-            is_due = self._steps - self._offered >= self._method.min_steps
-            if is_due and self._rounds.num_under_way < self._most_rounds:
-                self._begin_round()
+        elif self._is_round_due:
+            self._begin_round()
         # After a jump, the slowest rank may need `max_steps` to get there.
         if self._jump is None or self._oldest() >= 2 * max_steps:
             self._is_overdue = self._jump is not None
             self._wait_until_within(max_steps)
-        backward = Backward(w.loss) if self._script is None else self._script.backward
-        self._gap.note_step(share, self._slope, backward)
+        if not self._is_by_speed:
+            self._keep_near()
+            self._merge()
         self._grad_P = None
         if self._edits is not None:
             self._edits.end_step(w.params)
-        self._resume()
-
-    def _resume(self) -> None:
-        self._step_began = self._w.comm.now()
+        self._step_began = w.comm.now()
         self._publish()
 
     def _publish(self) -> None:
@@ -262,15 +265,21 @@ class Stream:
     # Rounds.
 
     @property
-    def _most_rounds(self) -> int:
-        # An empty round that the listener has joined takes no room on this rank's link.
-        return self._steering.form.most_rounds + self._rounds.is_asked * self._is_by_speed
+    def _is_round_due(self) -> bool:
+        has_room = (
+            self._model.num_offers < self._steering.form.most_rounds and self._rounds.has_room
+        )
+        return has_room and self._steps - self._offered >= self._method.min_steps
 
     @property
     def _step_time(self) -> float:
         """Of the rank that sets the rounds' pace."""
         times = self._steering.step_times
         return min(times) if self._is_by_speed and not self._is_waiting else max(times)
+
+    def _choose(self) -> RoundForm:
+        least_bits = DENSE_BITS if self._gap.wait.has_soared else WAITING_BITS
+        return self._steering.choose(self._step_time, least_bits if self._is_waiting else 0.0)
 
     def _oldest(self) -> float:
         return self._steps - self._model.averaged
@@ -310,19 +319,18 @@ class Stream:
             if not self._model.offer(w.comm, w.params, offer):
                 return None
         self._offered = self._steps
+        self._has_sent_signs |= form.density > 0
         return offer
 
     def _begin_round(self) -> None:
-        offer = self._offer(self._steering.choose(self._step_time, self._is_waiting))
+        offer = self._offer(self._choose())
         self._publish()
         self._rounds.begin(offer)
 
     def _take_own_round(self) -> None:
         """Average all steps so far, as far as one round can. Blocks."""
-        self._rounds.wait()
-        self._merge()
         self._begin_round()
-        if self._jump is None:
+        if self._jump is None or self._is_ending:
             self._rounds.wait()
             self._merge()
 
@@ -338,7 +346,7 @@ class Stream:
             self._merge()
 
     def _follow_gap(self) -> None:
-        was_waiting, self._is_waiting = self._is_waiting, self._gap.is_large
+        was_waiting, self._is_waiting = self._is_waiting, bool(self._gap.wait.is_on)
         if self._is_waiting == was_waiting:
             return
         step = self._global_step or self._first_step + self._steps
@@ -355,7 +363,7 @@ class Stream:
     def _cost_of_waiting(self) -> str:
         w, steering = self._w, self._steering
         step = self._step_time
-        steering.choose(step, is_waiting=True)
+        self._choose()
         waiting = step + steering.round_seconds
         # A host's ranks would each take so many times their samples, without the slow link.
         shares, readings = w.plan.shares, steering.readings
@@ -373,35 +381,30 @@ class Stream:
             line += f". One host alone would be sooner, with at most {format_time(alone)} a step"
         return line
 
-    def keep_near(self) -> None:
-        """Wait while this worker is too far ahead. All workers call it after each step. Blocks."""
+    def _keep_near(self) -> None:
+        """Wait while this worker is too far ahead of another. Blocks."""
         comm, steering, max_steps = self._w.comm, self._steering, self._method.max_steps
         tag = ("place", self._number)
         for rank in self._places:
             comm.post(rank, numbers_packet(self._steps), tag)
-        readings = steering.readings
         for rank in self._places:
-            # The lead over a faster rank comes from that rank's pause, and shrinks by itself.
-            step = readings[rank].step if rank in readings else 0.0
-            is_slower = step > 0 and step >= steering.reading.step
-            lead = _LEAD + steering.round_seconds / step if is_slower else math.inf
-            while self._steps - self._places[rank] > min(lead, max_steps):
-                deadline = None
-                if self._steps - self._places[rank] <= max_steps:
-                    # A rank that saves needs the weights of this one's next step.
-                    deadline = (
-                        0.0 if rank in self._paused else _PAUSE * step + steering.round_seconds
-                    )
+            step = steering.readings.get(rank, Reading()).step
+            # A lead over a faster rank comes from that rank's pause, and shrinks by itself.
+            lead = max_steps
+            if step and step >= steering.reading.step:
+                lead = min(_LEAD + steering.round_seconds / step, max_steps)
+            while (ahead := self._steps - self._places[rank]) > lead:
+                # A rank that pauses may be saving, and then needs this one's next step.
+                patience = 0.0 if rank in self._paused else _PAUSE * step + steering.round_seconds
                 try:
-                    arrival = comm.wait(rank, tag, deadline)
+                    arrival = comm.wait(rank, tag, None if ahead > max_steps else patience)
                 except DeadlineError:
-                    if deadline is None:
+                    if ahead > max_steps:
                         raise
                     self._paused.add(rank)
                     break
                 self._paused.discard(rank)
                 self._places[rank] = math.inf if arrival.departed else numbers_in(arrival)[0]
-        self._resume()
 
     # The beginning and the end.
 
@@ -417,8 +420,7 @@ class Stream:
         while self._jump is not None:
             self._take_own_round()
         # Signs leave much unsent. The dense round that then follows has these steps too.
-        form = self._steering.form
-        is_needed = self._offered < self._steps and not (form.density and self._offered)
+        is_needed = self._offered < self._steps and not self._has_sent_signs
         offer = self._offer(RoundForm()) if is_needed else None
         self._publish()
         rounds.begin(offer, is_last=True)
@@ -464,11 +466,11 @@ class Stream:
         # common model will do, since a worker sends its whole difference from it.
         compares = self._w.steps > 0 and not self._theta.is_meta
         digests = [int(digest(self._theta[part]), 16) >> 1 if compares else 0 for part in parts]
-        own = torch.tensor([serial, *self._waits.tolist(), *digests], device="cpu")
+        own = torch.tensor([serial, *digests], device="cpu")
         with self._w.phase("merge"):
-            rows = torch.stack(collectives.all_gather(comm, own))
-        self._waits.copy_(rows[0, 1:3])
-        for index, (part, versions) in enumerate(zip(parts, rows.T[3:], strict=True)):
+            rows = collectives.all_gather(comm, torch.cat([own, self._found.view(torch.int64)]))
+        self._found.view(torch.int64).copy_(rows[0][len(own) :])
+        for index, (part, versions) in enumerate(zip(parts, torch.stack(rows).T[1:], strict=False)):
             if len(versions.unique()) > 1:
                 collectives.broadcast(comm, self._theta[part], 0, tag=("stream", index))
-        return int(rows[0, 0])
+        return int(rows[0][0])

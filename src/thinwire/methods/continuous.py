@@ -1,16 +1,17 @@
-"""`continuous`: local steps without pause, beside a stream of averages that waits for no step.
+"""`continuous`: local steps, each of which is averaged while the next one is computed.
 
-    worker  ─ step ─┬─ step ─┬─ step ─┬─ step ─┬─      after a step: merge what has arrived,
-                    ▼        ▲▼       ▲▼       ▲▼      and offer the fragments that come next
-    task            ├ 1 ┼ 2 ┼ 3 ┼ 4 ┤ ├ 1 ┼ 2 ┼ 3      a round: each fragment's sum in turn
+    worker  ─ step ─┬─ step ─┬─ step ─┬─      after a step: merge the rounds that have ended,
+                    ▼        ▲▼       ▲▼      and begin the next
+    rounds          ├── 1 ──┤ ├── 2 ─┤ ├─
 
-`_stream.py` has the task, and `_fragments.py` the arithmetic.
+`_stream.py` has the worker's side, `_round_tasks.py` the rounds, `_common_model.py` the state, and
+`_gap.py` the measurement that makes the steps wait.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
@@ -27,17 +28,18 @@ from thinwire.worker import Batch, Worker
 class Continuous(Method):
     """Every worker takes local steps, while their updates are averaged in the background.
 
-    The model travels in 4 bits, one fragment after the other. A *round* is one pass over all
-    fragments, and sends an eighth of the bytes of one of DDP's steps. Where that would take longer
-    than about `min_steps`, a round carries only the signs of the largest entries, as many as the
-    link allows. The method keeps one float32 copy of the weights, on the GPU if there is room. Its
+    A *round* follows every step, and is merged after the next one. It carries the model in 4 bits,
+    which is an eighth of the bytes of one of DDP's steps. Where that would take longer than a step,
+    it carries only the signs of the largest entries, as many as the link allows. The workers
+    measure what the late merge costs. While that is over 2 % of the loss, each step waits for its
+    own round. The method keeps one float32 copy of the weights, on the GPU if there is room. Its
     messages depend on timing, so real runs don't repeat bit for bit.
 
-    Update rule, for each fragment in turn: worker r sends `c_r = round(x_r − θ)`. When the sum
+    Update rule: worker r sends `c_r = round(x_r − θ)`, without what it has under way. When the sum
     `Δ = Σ_r s_r · c_r` has arrived, `θ ← θ + Δ` and `x_r ← x_r + Δ − c_r`. Here s_r is the worker's
-    share of a step's samples. So x_r is always the common model θ plus what it has yet to send. A
-    worker that has no new step sends zero. With signs, `round` gives the largest entries 1.5 times
-    their mean size, and all others zero. One dense round then ends the training.
+    share of a step's samples. So x_r is always the common model θ plus what has yet to arrive. A
+    worker that has no new step sends nothing. With signs, `round` gives the largest entries 1.5
+    times their mean size, and all others zero. One dense round then ends the training.
 
     It is no paper's method, but draws on six. The fragments and their 4 bits are from Streaming
     DiLoCo. The merge that keeps the local progress is from LOSCAR-SGD. Taking whatever work is
@@ -46,10 +48,12 @@ class Continuous(Method):
 
     Args:
         max_steps: a worker waits when it has taken so many steps since an average. Signs count
-            as one when they have carried a bit for each weight. With equal steps it also
-            waits when it is so many steps ahead of another worker.
-        min_steps: a round begins at most once in so many steps, which bounds the time for coding.
-        fragments: the least number of fragments. A large model gets more.
+            as one when they have carried a bit for each weight. With equal steps, it also bounds
+            the lead over a worker that pauses.
+        min_steps: a worker begins a round at most once in so many steps. More than 1 saves time
+            for coding, but the merge then comes later. It doesn't hold while the steps wait.
+        fragments: the least number of parts of the model that are coded apart. The signs of one
+            have a common size. A large model gets more.
         lr_scale: multiplies the learning rate of the local steps, as in `localsgd`.
         pace: with "speed", faster workers take more steps. With "equal" they never get more work.
             With "auto", a script's faster ranks get larger batches, or more steps where the batches
@@ -70,8 +74,8 @@ class Continuous(Method):
 
     paper: ClassVar[Paper | None] = StreamingDiLoCo.paper
     traits: ClassVar[Traits] = Traits(
-        traffic="at most m·(P−1)/P a round, as often as the links allow",
-        staleness="a round, and at most `max_steps` local steps",
+        traffic="at most m·(P−1)/P a step",
+        staleness="a step or two, and at most `max_steps` local steps",
         agree=True,
         evaluate_at="call",
         packets_only=True,
@@ -121,7 +125,7 @@ class Continuous(Method):
     def worker(self, w: Worker) -> None:
         """See `Method`."""
         if w.size == 1:
-            for batch in _in_step(w, lambda: None):
+            for batch in _in_step(w):
                 w.apply(w.gradient(batch))
         else:
             self._train_beside_stream(w)
@@ -137,7 +141,7 @@ class Continuous(Method):
             if is_by_speed:
                 batches = _on_demand(w, stream) if is_task else w.batches()
             else:
-                batches = _in_step(w, stream.keep_near)
+                batches = _in_step(w)
             for batch in batches:
                 stream.begin_step()
                 grad_P = w.gradient(batch)
@@ -146,12 +150,11 @@ class Continuous(Method):
             stream.flush()
 
 
-def _in_step(w: Worker, after_step: Callable[[], None]) -> Iterator[Batch]:
+def _in_step(w: Worker) -> Iterator[Batch]:
     """A batch for every step of the plan."""
     w.evaluate(w.steps, of="mean")
     for done, batch in enumerate(w.batches(), w.steps + 1):
         yield batch
-        after_step()
         if done < w.plan.steps:
             w.evaluate(done, of="mean")
 

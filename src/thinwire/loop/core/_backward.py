@@ -1,8 +1,8 @@
 """Notes the loss and the size of the gradient as the backward passes leave them.
 
 A method that compares a gradient with its loss needs both before a GradScaler, a clipping or the
-script itself has scaled the gradient. Comparing a sample's norm then and at the step covers all of
-these. Nothing here waits for a GPU.
+script itself has scaled the gradient. Comparing a sample's norm then and after the step covers
+all of these. Nothing here waits for a GPU.
 """
 
 from __future__ import annotations
@@ -58,15 +58,18 @@ class BackwardWatch:
         """The gradients are zero again."""
         self._loss = self._norm = None
 
-    def take(self) -> Backward:
-        """What is known of the step that the optimizer is about to take."""
+    def take(self, optimizer: torch.optim.Optimizer) -> Backward:
+        """What is known of the step that the optimizer has just taken."""
         loss, before = self._loss, self._norm
         self.clear()
+        # Some optimizers choose their rate by themselves, and have None.
+        rates = (group.get("lr") for group in optimizer.param_groups)
+        rate = sum((x for x in rates if x is not None), 0.0)
         if loss is None:
-            return Backward()
+            return Backward(rate=rate)
         if before is None or (now := self._sample_norm()) is None:
-            return Backward(loss)
-        return Backward(loss, (before / now).nan_to_num(1.0, math.inf))
+            return Backward(loss, rate)
+        return Backward(loss, rate, (before / now).nan_to_num(1.0, math.inf))
 
     def _versions(self) -> list[Any]:
         grads = (param.grad for param in self._flat.params)

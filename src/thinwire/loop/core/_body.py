@@ -26,6 +26,7 @@ from thinwire._base.phases import Phases
 from thinwire._base.torch_internals import mark_stepped
 from thinwire.errors import NonFiniteError
 from thinwire.loop.base._optimizer import OptimizerPatch, state_tensors
+from thinwire.loop.core._backward import BackwardWatch
 from thinwire.loop.core._overlap import Overlap
 from thinwire.loop.core._states import Request, State
 from thinwire.loop.record._journal import Journal, Values, say
@@ -60,7 +61,7 @@ class LoopBody:
     Attributes:
         state: where the program is paused; IN_METHOD while it isn't.
         place: where the script is, for a server that must not block the script's barriers.
-        backward: what the backward passes of the step under way have seen.
+        backward: follows the backward passes, for a method that needs that.
         in_step: whether all ranks of a method by speed are known to pass this step number.
         journal: the loop's journal, if it has one.
         weighs_updates: whether the method takes local steps, and so gets `weigh_updates`' sizes.
@@ -87,7 +88,7 @@ class LoopBody:
         self.plan = plan
         self.done = 0
         self.place = Place(0)
-        self.backward = Backward()
+        self.backward = BackwardWatch(flat)
         self.in_step = False
         self.weighs_updates = False
         self._sizes: tuple[int, ...] = ()
@@ -290,6 +291,10 @@ class LoopBody:
         if "loss" in values and "accuracy" not in values:  # with one it is a test's
             loss = values["loss"]
             self._loss = loss.detach() if isinstance(loss, torch.Tensor) else loss
+
+    def take_backward(self) -> Backward:
+        """See `Script`."""
+        return self.backward.take(self.optimizer)
 
     def say(self, text: str) -> None:
         """Print a line on each host, and record it. All ranks call."""

@@ -52,7 +52,6 @@ from thinwire.loop.base._equalize import (
 from thinwire.loop.base._optimizer import OptimizerPatch
 from thinwire.loop.base._settings import adopt, settings_of
 from thinwire.loop.base._wrappers import how_to_begin_again
-from thinwire.loop.core._backward import BackwardWatch
 from thinwire.loop.core._body import LoopBody, ServedBody
 from thinwire.loop.core._division import Division
 from thinwire.loop.core._global_step import GlobalStep
@@ -223,7 +222,6 @@ class Loop:
         self._counts = Counts(method, flat, comm)
         self._watches_forward = False
         self._loss: torch.Tensor | None = None
-        self._backward = BackwardWatch(flat)
         self._changes = ChangeDetector(model, optimizer)
         self._optimizer_patch = OptimizerPatch(optimizer)
         self._plan = Plan(
@@ -474,7 +472,7 @@ class Loop:
 
     def _on_backward(self, plain: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         if isinstance(self.method, Continuous):
-            return self._backward.on_backward(plain, *args, **kwargs)
+            return self.body.backward.on_backward(plain, *args, **kwargs)
         return plain(*args, **kwargs)
 
     def _add_loss(self, loss: torch.Tensor) -> None:
@@ -506,7 +504,7 @@ class Loop:
         follow_moves(self.flat)
         self.flat.begin_step()
         self._loss = None  # of a step that was skipped
-        self._backward.clear()
+        self.body.backward.clear()
         self.decisions.zeroed(set_to_none)
 
     def on_step(self, closure: Any) -> Any:
@@ -579,7 +577,6 @@ class Loop:
         """Run a step of the script's loop, whose gradient is in the flat vector. Blocks."""
         self._first_batches.step()
         self.global_step.begin_step()
-        self.body.backward = self._backward.take()
         if self._loss is not None:
             self.body.see({"loss": self._loss})
             # A simulation compares methods, which must all have the same kind of loss.

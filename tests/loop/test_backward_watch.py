@@ -1,0 +1,92 @@
+"""The gap's measurement gets a loss and a gradient that belong together, whatever a script does."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+from thinwire._base.flat import Flat
+from thinwire.loop.core._backward import BackwardWatch
+from thinwire.loop.observer._listeners import Listener
+from thinwire.loop.observer._observer import observer
+
+X = torch.randn(8, 4, generator=torch.Generator().manual_seed(0))
+
+
+def plain(model, optimizer):
+    model(X).square().mean().backward()
+
+
+def accumulated(model, optimizer):
+    for part in X.split(2):
+        (model(part).square().mean() / 4).backward()
+
+
+def clipped(model, optimizer):
+    plain(model, optimizer)
+    nn.utils.clip_grad_norm_(model.parameters(), 1e-3)
+
+
+def scaled_by_hand(model, optimizer):
+    plain(model, optimizer)
+    for param in model.parameters():
+        param.grad = param.grad / 50
+
+
+def with_a_scaler(model, optimizer):
+    scaler = torch.GradScaler("cpu")
+    scaler.scale(model(X).square().mean()).backward()
+    scaler.unscale_(optimizer)
+    nn.utils.clip_grad_norm_(model.parameters(), 1e-3)
+
+
+def with_weights(model, optimizer):
+    model(X).square().backward(torch.full((8, 3), 1 / 24))
+
+
+def checkpointed(model, optimizer):
+    checkpoint(model, X.clone().requires_grad_(), use_reentrant=True).square().mean().backward()
+
+
+def beside_another_model(model, optimizer):
+    (1000 + nn.Linear(4, 1)(X).sum()).backward()
+    plain(model, optimizer)
+
+
+@pytest.fixture
+def watched():
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(4, 5), nn.Tanh(), nn.Linear(5, 3))
+    watch = BackwardWatch(Flat(model))
+    stop = observer.backward.listen(Listener.METHOD, watch.on_backward)
+    yield model, torch.optim.SGD(model.parameters(), 0.25), watch
+    stop()
+
+
+@pytest.mark.parametrize(
+    "habit",
+    [
+        plain,
+        accumulated,
+        clipped,
+        scaled_by_hand,
+        with_a_scaler,
+        with_weights,
+        checkpointed,
+        beside_another_model,
+    ],
+)
+def test_the_gradient_over_the_loss_is_that_of_a_plain_step(watched, habit):
+    model, optimizer, watch = watched
+    loss = model(X).square().mean()
+    (expected,) = torch.autograd.grad(loss, model[0].weight)
+    habit(model, optimizer)
+    backward = watch.take(optimizer)
+    found = model[0].weight.grad * backward.shrinkage / backward.loss
+    torch.testing.assert_close(found, expected / loss.detach())
+    assert backward.rate == 0.25
+    assert math.isnan(watch.take(optimizer).loss)

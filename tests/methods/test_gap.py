@@ -1,0 +1,129 @@
+"""`continuous` measures what a late merge costs, and waits for its rounds while that is much."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from thinwire.methods import Continuous, _gap, _stream
+from thinwire.wire.base import Work
+from thinwire.wire.virtual import World
+from thinwire.worker import Plan, Worker
+
+NUMEL, STEPS = 4096, 90
+CURVATURE = torch.full((NUMEL,), 0.1).index_fill(0, torch.arange(0, NUMEL, 8), 1.0)
+NOISE = torch.randn(4, 3 * STEPS, NUMEL, generator=torch.Generator().manual_seed(0))
+"""The minimum of each batch's loss, by rank and step."""
+
+HIGH, LOW = 2.6, 0.01
+"""With a momentum of 0.9, DDP bears a rate of 3.8, and a merge after the next step bears 1.9."""
+
+
+def loss_of(weights, minimum=0.0):
+    return float(CURVATURE @ (weights - minimum).square()) / NUMEL
+
+
+@pytest.fixture
+def train(fed, monkeypatch):
+    """Trains a quadratic loss by SGD with momentum. A dense round takes half a step."""
+    base, cluster = fed
+    lines = []
+    monkeypatch.setattr(_stream, "tell", lines.append)
+
+    def run(rate, *, seconds=(1.0, 1.0), offset=0.0, latency=0.0, state=None, **settings):
+        size = len(seconds)
+        plan = Plan(shares=(1,) * size, steps=STEPS, speeds=(1.0,) * size, evaluate_at="call")
+
+        def program(comm):
+            body = base(plan, comm.rank, [(NUMEL,)], list(NOISE[comm.rank]))
+            w, velocity, waits, times = Worker(comm, body), torch.zeros(NUMEL), [], []
+            if state is not None:
+                w.resume(1, {name: x.clone() for name, x in state.items()})
+
+            def gradient(*_):
+                minimum = NOISE[comm.rank, len(times)]
+                body.loss = loss_of(body.params, minimum) + offset
+                return 2 * CURVATURE * (body.params - minimum) / NUMEL
+
+            def apply(direction, lr_scale=1.0):
+                comm.spend(Work(elapsed=seconds[comm.rank]))
+                body.lr = rate(len(times)) if callable(rate) else rate
+                body.params.sub_(velocity.mul_(0.9).add_(direction), alpha=body.lr * NUMEL / 2)
+                waits.append(bool(w.state.wait[0]))
+                times.append(comm.now())
+
+            body.gradient, body.apply, w.evaluate = gradient, apply, lambda *_, **__: None
+            Continuous(**{"pace": "equal"} | settings).worker(w)
+            loss = loss_of(body.params)
+            return SimpleNamespace(loss=loss, waits=waits, times=times, state=vars(w.state))
+
+        machines, link = replace(cluster(size), default_latency=latency), 1.5 * NUMEL * size / 2
+        nodes = tuple(replace(node, egress=link, ingress=link) for node in machines.nodes)
+        first, *others = World(replace(machines, nodes=nodes)).run(program)
+        return SimpleNamespace(**vars(first), others=others, lines=lines)
+
+    return run
+
+
+def ddps_loss(rate, size=2):
+    weights, velocity = torch.zeros(2, NUMEL)
+    for minimum in NOISE[:size, :STEPS].mean(0):
+        weights.sub_(velocity.mul_(0.9).add_(CURVATURE * (weights - minimum)), alpha=rate)
+    return loss_of(weights)
+
+
+@pytest.mark.parametrize("size", [2, 4])
+@pytest.mark.parametrize("latency", [0.0, 2.5])
+def test_a_rate_that_only_ddp_bears_ends_at_ddps_loss(train, size, latency):
+    run = train(HIGH, seconds=(1.0,) * size, latency=latency)
+    assert run.loss < 1.1 * ddps_loss(HIGH, size)
+    assert all(other.waits[15:] == run.waits[15:] for other in run.others)
+    (line,) = run.lines
+    assert "each step waits for its own round" in line
+    assert ("One host alone would be sooner" in line) == (latency > 0)
+
+
+def test_without_the_waiting_that_training_diverges(train, monkeypatch):
+    monkeypatch.setattr(_gap, "_LIMIT", torch.inf)
+    assert train(HIGH).loss > 1000 * ddps_loss(HIGH)
+
+
+@pytest.mark.parametrize("offset", [1000.0, -1000.0, -0.5])
+def test_a_constant_in_the_loss_hides_no_harm(train, offset):
+    assert train(HIGH, offset=offset).loss < 1.1 * ddps_loss(HIGH)
+
+
+@pytest.mark.parametrize("offset", [0.0, 1000.0, -0.215], ids=["plain", "constant", "near zero"])
+def test_a_harmless_training_never_waits(train, offset):
+    run = train(LOW / 10, offset=offset)
+    assert (any(run.waits), run.lines) == (False, [])
+    assert run.times[-1] - run.times[1] < STEPS - 1
+
+
+def test_the_measured_gap_is_the_true_one(train, monkeypatch):
+    reports = []
+    monkeypatch.setattr(_gap.Gap, "judge", lambda _, all_ranks: reports.extend(all_ranks))
+    train(LOW)
+    measured = sum(x.gap for x in reports) / sum(x.steps for x in reports)
+    # A rank is off the mean by half the difference of two velocities, whose terms are independent.
+    drift = LOW * CURVATURE * (0.5 / (1 - 0.9**2)) ** 0.5
+    assert measured == pytest.approx(loss_of(drift) / loss_of(torch.ones(NUMEL)), rel=0.3)
+
+
+def test_the_waiting_ends_once_the_rate_has_decayed(train):
+    run = train(lambda step: HIGH if step < 50 else LOW)
+    assert run.waits[10:50] == [True] * 40
+    assert not any(run.waits[55:])
+
+
+def test_steps_by_speed_end_while_the_gap_is_large(train):
+    harmless, harmful = (train(rate, seconds=(1.0, 3.0), pace="auto") for rate in (LOW, HIGH))
+    assert len(harmless.times) == pytest.approx(3 * len(harmless.others[0].times), rel=0.1)
+    assert len(harmful.times) == pytest.approx(len(harmful.others[0].times), abs=10)
+
+
+def test_a_resumed_run_waits_from_its_first_step(train):
+    assert all(train(HIGH, state=train(HIGH).state).waits)
