@@ -8,7 +8,6 @@ round thinner and not longer: it then carries only the signs of the largest entr
 from __future__ import annotations
 
 import math
-import os
 
 DENSE_BITS = 4.125
 """For each weight in a dense round: four bits, and its share of a block's scale."""
@@ -19,10 +18,6 @@ SIGNS_BELOW = 3.5
 AVERAGE_BITS = 1.0
 """So many bits of signs for each weight count as one average. A link that can't carry these within
 `max_steps` makes the workers wait, or their weights would drift apart without bound."""
-
-WAITING_BITS = float(os.environ.get("WBITS", 1.0))
-"""The least bits for each weight while the steps wait for their rounds. A thinner round would leave
-most of the drift that they wait to be rid of."""
 
 MOST_ROUNDS = 4
 """Rounds that may be under way at once. With a longer latency, a round has several steps."""
@@ -47,6 +42,15 @@ def wire_seconds(period: float, latency: float) -> float:
     if latency < _FILL * period / 2:
         return _FILL * period - latency
     return _FILL * max(period, latency / (MOST_ROUNDS - 1))
+
+
+def waiting_bits(num_ranks: int, has_soared: bool = False) -> float:
+    """The least bits for each weight while the steps wait for their rounds.
+
+    A thinner round would leave most of the drift that they wait to be rid of. A sum of more than
+    two ranks' signs is thinned again, and so comes late however long they wait.
+    """
+    return DENSE_BITS if has_soared or num_ranks > 2 else AVERAGE_BITS
 
 
 def least_bits(min_steps: int, max_steps: int) -> float:

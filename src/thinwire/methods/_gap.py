@@ -33,6 +33,9 @@ _SOARING = float(os.environ.get("SOAR", 0.06))
 """A gap that gets this far before the ranks can act has doubled in a step or two. So fast a drift
 also outgrows what a round of signs takes back, and a try at the same rate would do lasting harm."""
 
+_RISE = 0.3
+"""A loss that rises by this share of itself during a wait shows such a drift too."""
+
 _DECAYED = 0.7
 """The part of its learning rate to which such a training must come down for a try."""
 
@@ -96,7 +99,7 @@ class Wait(NamedTuple):
 
     Attributes:
         is_on: whether each step waits for its own round.
-        has_soared: whether that round must be dense.
+        has_soared: whether that round must be more exact.
         steps_left: before the next try.
         length: the steps that this wait, or the last one, began with.
         rate: the learning rate at its beginning.
@@ -120,6 +123,7 @@ class Gap:
         self._state = state.numpy()  # a task may run under inference mode
         self._unread: deque[tuple[float, HostCopy]] = deque()
         self._loss = self._spread = self._rate = 0.0
+        self._lowest = math.inf  # the loss during this wait
         self._last_loss: float | None = None
         self._num_losses = 0
         self._gap = self._steps = 0.0
@@ -143,7 +147,7 @@ class Gap:
             share, copy = self._unread.popleft()
             slope, loss, self._rate = (math.nan if x.is_meta else float(x) for x in copy.wait())
             if math.isfinite(slope + loss) and (scale := self._scale_with(loss)):
-                gap -= share * slope / 2 / scale
+                gap += share * (self._rise(scale) - slope / 2 / scale)
             steps += share
         return GapReport(gap, steps, self._rate)
 
@@ -154,9 +158,15 @@ class Gap:
             return 0.0
         self._num_losses += 1
         weight = max(1 - _MEMORY, 1 / self._num_losses)
-        self._loss += weight * (abs(loss) - self._loss)
+        self._loss += weight * (loss - self._loss)
         self._spread += weight * (abs(loss - last) - self._spread)
-        return min(max(self._loss, _LEAST_SPREADS * self._spread), _MOST_SPREADS * self._spread)
+        return min(max(abs(self._loss), _LEAST_SPREADS * self._spread), _MOST_SPREADS * self._spread)
+
+    def _rise(self, scale: float) -> float:
+        """Stands for the gap of waiting ranks, if their rounds are too coarse to keep them near."""
+        self._lowest = min(self._lowest, self._loss) if self.wait.is_on else math.inf
+        rise = (self._loss - self._lowest) / scale
+        return rise if rise > _RISE and self._loss - self._lowest > self._spread else 0.0
 
     def judge(self, reports: Collection[GapReport]) -> None:
         """Take in all ranks' reports of a round. All have the same, and so decide alike."""

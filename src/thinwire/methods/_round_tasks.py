@@ -416,6 +416,9 @@ class Rounds:
 
     def _settle_jump(self, comm: Comm, round_number: int) -> None:
         """Make the loaded weights the common model. All ranks' tasks call. Blocks."""
+        # Now, since a rank that is done sooner may send its next change before this one is done.
+        for rests in self._rests.values():
+            rests.clear()
         jump = self._unsettled_jump(self.settled)
         agreement = agree_on_jump(comm, jump, self._model.theta_P, self._dtype)
         if agreement is None:
@@ -423,5 +426,4 @@ class Rounds:
         number = self.settled.number if jump is None else jump.number
         with self.jump_lock:
             self._model.jump(agreement.weights_P, agreement.own_P)
-            self._rests = {}
             self.settled = Settled(agreement.step, number, agreement.warning, round_number)

@@ -32,7 +32,7 @@ from thinwire import collectives
 from thinwire._base import clock
 from thinwire._base.flat import digest
 from thinwire._base.observing import explain, tell
-from thinwire._base.thin_rounds import AVERAGE_BITS, DENSE_BITS, WAITING_BITS
+from thinwire._base.thin_rounds import AVERAGE_BITS, waiting_bits
 from thinwire.compress.few_bits import prepare_few_bits
 from thinwire.errors import DeadlineError, ThinwireError
 from thinwire.methods._common_model import CommonModel, Offer, has_room, parts_of
@@ -218,7 +218,8 @@ class Stream:
         self._gap.note_step(share, self._slope, backward)
         self._slope = 0.0
         if self._is_waiting:
-            self._take_own_round()
+            for _ in range(self._rounds_in_step):
+                self._take_own_round()
         elif self._is_round_due:
             self._begin_round()
         # After a jump, the slowest rank may need `max_steps` to get there.
@@ -277,8 +278,14 @@ class Stream:
         times = self._steering.step_times
         return min(times) if self._is_by_speed and not self._is_waiting else max(times)
 
+    @property
+    def _rounds_in_step(self) -> int:
+        """While the steps wait. A sum of over two terms is rounded again, and what that leaves out
+        is late for all ranks. Near the highest rate that DDP bears, it can't wait for a step."""
+        return 2 if self._gap.wait.has_soared and self._w.size > 2 else 1
+
     def _choose(self) -> RoundForm:
-        least_bits = DENSE_BITS if self._gap.wait.has_soared else WAITING_BITS
+        least_bits = waiting_bits(self._w.size, bool(self._gap.wait.has_soared))
         return self._steering.choose(self._step_time, least_bits if self._is_waiting else 0.0)
 
     def _oldest(self) -> float:
@@ -364,7 +371,7 @@ class Stream:
         w, steering = self._w, self._steering
         step = self._step_time
         self._choose()
-        waiting = step + steering.round_seconds
+        waiting = step + self._rounds_in_step * steering.round_seconds
         # A host's ranks would each take so many times their samples, without the slow link.
         shares, readings = w.plan.shares, steering.readings
         hosts = ranks_by_host(w.comm.hosts) or [(rank,) for rank in range(w.size)]
