@@ -20,6 +20,8 @@ UNSEEN = (
     *("melotts", "dino", "rtdetr", "clm", "fabric", "fastai"),
 )
 """The programs that `run` had never met, in the order of slow_link.md's list."""
+PAIRED = ("swin", "detection", "rtdetr", "sentence_transformers")
+"""The programs that `pairs` runs by default. A single run of each has ended low."""
 
 CASES = {
     "imagenet": Case(program=PROGRAMS["imagenet"], shipped="checkpoint.pth.tar"),

@@ -12,6 +12,7 @@ _LAUNCHER = r"^(error: |warning: |stopping: |not sent |each machine that joins |
 _WARNING = r"(?<=\d: )(?!(User|Future|Deprecation|PossibleUser)Warning)[A-Z][a-z]+[A-Z]\w+: "
 """Python prints a file, a line and the warning's class. thinwire has classes of its own."""
 _OWN = re.compile(f"({_RANKS}|{_LAUNCHER}|{_WARNING}).*")
+_WAITING = "waits for its own round"
 
 
 def thinwires_lines(output: Sequence[str], places: Mapping[str, Path]) -> list[str]:
@@ -33,6 +34,11 @@ def is_named(path: str, output: Sequence[str]) -> bool:
         if path in [name.rstrip("/") for name in names]:
             return True
     return False
+
+
+def has_waited(output: Sequence[str]) -> bool:
+    """Whether a line says that the local steps have begun to wait for their rounds."""
+    return any(_WAITING in line for line in output)
 
 
 def choice_of(lines: Sequence[str]) -> str:

@@ -24,7 +24,7 @@ from common.netns import Lab
 from public_ddp import _runs
 from public_ddp._case import Case
 from public_ddp._figures import read_events, start_of
-from public_ddp._lines import is_named, thinwires_lines
+from public_ddp._lines import has_waited, is_named, thinwires_lines
 from public_ddp._runs import RunError, Setup
 
 LINK = "8mbit"
@@ -66,6 +66,7 @@ class Training:
     Args:
         side: "torchrun" or "thinwire".
         is_mixed: Whether it trains in mixed precision, on the CUDA stand-in.
+        is_paired: Whether it is one side of a pair, of which only the metric is judged.
     """
 
     name: str
@@ -73,6 +74,12 @@ class Training:
     side: str
     seed: int = 0
     is_mixed: bool = False
+    is_paired: bool = False
+
+    @property
+    def resume(self) -> str | None:
+        """The flags of its second start. It is None for a training without a stop."""
+        return None if self.is_paired else self.case.resume
 
     @property
     def num_hosts(self) -> int:
@@ -80,6 +87,8 @@ class Training:
 
     @property
     def label(self) -> str:
+        if self.is_paired:
+            return f"{self.name}-{self.side}-pair{self.seed}"
         return f"{self.name}-{self.side}-{'mixed' if self.is_mixed else self.seed}"
 
 
@@ -213,7 +222,13 @@ class _Hosts:
             }
             outputs = [[line for _, line in host.run.lines] for host in hosts]
             figures["lines"] = [thinwires_lines(output, places) for output in outputs]
+            figures["has_waited"] = any(map(has_waited, outputs))
+            self._keep_lines(stage, figures["lines"])
         self.result[stage] = figures
+
+    def _keep_lines(self, stage: str, hosts: Sequence[Sequence[str]]) -> None:
+        text = "".join(f"host{host} {line}\n" for host, lines in enumerate(hosts) for line in lines)
+        (self.setup.logs / f"{self.training.label}-{stage}-lines.log").write_text(text, "utf-8")
 
     def score(self, files: Sequence[Path]) -> list[float]:
         """The files' metrics, from one process that has neither a launcher nor thinwire."""
@@ -258,9 +273,10 @@ def _run_and_stop(hosts: _Hosts) -> None:
 
 def _train(hosts: _Hosts) -> None:
     case = hosts.training.case
+    resume = hosts.training.resume
     if case.send and hosts.training.side == "thinwire":
         hosts.check_sends()
-    if case.resume is None:
+    if resume is None:
         _run_to_the_end(hosts, "whole")
         hosts.result["metric"] = hosts.score([hosts.newest(case.shipped)])[0]
         return
@@ -270,7 +286,7 @@ def _train(hosts: _Hosts) -> None:
     shipped = hosts.newest(case.shipped)
     copy = shutil.copytree if shipped.is_dir() else shutil.copy
     early_file = Path(copy(shipped, hosts.folder / shipped.name))
-    _run_to_the_end(hosts, "resumed", case.resume.format(checkpoint=shlex.quote(str(checkpoint))))
+    _run_to_the_end(hosts, "resumed", resume.format(checkpoint=shlex.quote(str(checkpoint))))
     metrics = hosts.score([early_file, hosts.newest(case.shipped)])
     hosts.result["metric_at_stop"], hosts.result["metric"] = metrics
 

@@ -1,7 +1,8 @@
-"""The rule by which a program under thinwire is right, and the table of the verdicts."""
+"""The rule by which a single run under thinwire is right, and the table of the verdicts."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median
@@ -38,7 +39,7 @@ class Outcome:
 
 
 def limit_of(metrics: Sequence[float], is_loss: bool) -> float:
-    """The worst metric that still counts as one like these of torchrun."""
+    """The worst metric that needs no pairs. One harmless run in fifteen lies beyond it."""
     margin = max(max(metrics) - min(metrics), LEAST_MARGIN * abs(median(metrics)))
     return max(metrics) + margin if is_loss else min(metrics) - margin
 
@@ -68,16 +69,17 @@ def verdict_of(outcome: Outcome) -> str:
             return "wrong: it didn't continue"
         if result["metric"] == result["metric_at_stop"]:
             return "wrong: its file didn't change after the stop"
-    is_loss = outcome.case.metric == LOSS
-    limit = limit_of(metrics, is_loss)
-    # Written like this, a metric of NaN is wrong too.
-    is_level = result["metric"] <= limit if is_loss else result["metric"] >= limit
-    if not is_level:
-        return f"wrong: the limit is {limit:#.3g}"
-    if outcome.false_lines is None:
-        return "open: its lines are unread"
+    if not math.isfinite(result["metric"]):
+        return "wrong: its metric is not finite"
     if outcome.false_lines:
         return f"wrong: {' '.join(outcome.false_lines)}"
+    is_loss = outcome.case.metric == LOSS
+    limit = limit_of(metrics, is_loss)
+    is_level = result["metric"] <= limit if is_loss else result["metric"] >= limit
+    if not is_level:
+        return f"open: beyond {limit:#.3g}, so pairs decide"
+    if outcome.false_lines is None:
+        return "open: its lines are unread"
     return RIGHT
 
 

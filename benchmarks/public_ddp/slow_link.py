@@ -1,6 +1,7 @@
 """Unedited public programs on two uneven hosts and a slow link, stopped and resumed.
 
     python benchmarks/public_ddp/slow_link.py run --clones CLONES --logs LOGS
+    python benchmarks/public_ddp/slow_link.py pairs --clones CLONES --logs LOGS
     python benchmarks/public_ddp/slow_link.py lines PROGRAM
     python benchmarks/public_ddp/slow_link.py table
 
@@ -12,7 +13,8 @@ CLONES/site needs these packages too:
         matplotlib contourpy cycler fonttools kiwisolver pyparsing
 
 `run` makes torchrun's missing seeds, and thinwire's runs that are not yet stored for today's code.
-So a stopped run resumes. `lines` prints what thinwire has said in a stored run, and with `--true`
+So a stopped run resumes. `pairs` does the same for eight seeds on both sides, and doesn't stop the
+trainings. `lines` prints what thinwire has said in a run that `run` has stored, and with `--true`
 or `--false` it stores your judgement. `table` prints the verdicts, and writes them into that page.
 
 It needs Linux, iproute2, and root or user namespaces. The hosts have no route out.
@@ -27,14 +29,15 @@ import hashlib
 import json
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from common._code import ROOT, measured_code
 from common._stored_rows import Row, StoredRows
-from public_ddp._cases import CASES, UNSEEN
+from public_ddp import _pairs
+from public_ddp._cases import CASES, PAIRED, UNSEEN
 from public_ddp._programs import EPOCHS
 from public_ddp._resumed_runs import DELAY, LINK, STOP_AFTER, Training, measure
 from public_ddp._runs import prepared
@@ -60,13 +63,16 @@ def settings_of(training: Training) -> Row:
         "mixed": training.is_mixed,
         "clone": case.program.revision,
         "command": " ".join(filter(None, [case.program.command, case.flags, precision])),
-        "resume": case.resume,
+        "resume": training.resume,
         "batch": case.program.batch,
         "steps": EPOCHS * EPOCH_STEPS,
         "stop": STOP_AFTER,
     }
     if training.side == "thinwire":
         settings |= {"send": list(case.send), "sleep": SLEEP, "link": LINK, "delay": DELAY}
+        if training.is_paired:
+            # Otherwise `run` would replace the first pair of a program that can't resume.
+            settings["paired"] = True
     return settings
 
 
@@ -82,6 +88,13 @@ def _trainings(names: list[str], sides: list[str], is_mixed: bool) -> Iterator[T
             # On the stand-in, torchrun only shows whether a failure is thinwire's.
             for seed in SEEDS if side == "torchrun" and not is_mixed else SEEDS[:1]:
                 yield _training(name, side, seed, is_mixed)
+
+
+def _paired_trainings(names: list[str], sides: list[str], seeds: list[int]) -> Iterator[Training]:
+    for name in names:
+        for seed in seeds:
+            for side in sides:
+                yield Training(name=name, case=CASES[name], side=side, seed=seed, is_paired=True)
 
 
 def is_missing(store: StoredRows, training: Training, code: str) -> bool:
@@ -132,17 +145,39 @@ def stored_table(store: StoredRows, names: list[str], is_mixed: bool) -> str:
     return "\n\n".join(filter(None, [table(latest, missing), earlier_failures(earlier)]))
 
 
+def stored_pairs(store: StoredRows, name: str) -> _pairs.Comparison:
+    """Of thinwire's runs, only those count that have the code of the latest one."""
+    trainings = list(_paired_trainings([name], list(SIDES), list(_pairs.SEEDS)))
+    wanted = [settings_of(training) for training in trainings]
+    controls: dict[int, Row] = {}
+    results: dict[int, Row] = {}
+    for row in store.rows():
+        if row["settings"] not in wanted:
+            continue
+        seed = row["settings"]["seed"]
+        result = row["result"]
+        if row["settings"]["side"] == "torchrun":
+            controls[seed] = result
+        else:
+            results = {key: x for key, x in results.items() if x["code"] == result["code"]}
+            results[seed] = result
+    return _pairs.Comparison(case=CASES[name], controls=controls, results=results)
+
+
 def stored_tables(store: StoredRows) -> dict[str, str]:
     """The page's tables, by their titles."""
     known = [name for name in CASES if name not in UNSEEN]
+    has_pairs = {row["settings"]["program"] for row in store.rows() if "paired" in row["settings"]}
+    paired = [name for name in CASES if name in PAIRED or name in has_pairs]
     return {
+        "pairs": _pairs.table([stored_pairs(store, name) for name in paired]),
         "programs": stored_table(store, known, is_mixed=False),
         "mixed precision": stored_table(store, known, is_mixed=True),
         "unseen programs": stored_table(store, list(UNSEEN), is_mixed=False),
     }
 
 
-def run(options: argparse.Namespace) -> int:
+def _make_missing(trainings: Iterable[Training], options: argparse.Namespace) -> int:
     """Returns 1 if a run has failed. That program's further runs are left out."""
     # A shell starts a background job with Ctrl-C ignored, and the hosts would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -150,7 +185,7 @@ def run(options: argparse.Namespace) -> int:
     programs = [CASES[name].program for name in options.programs]
     failed: list[str] = []
     with prepared(programs, options.clones, options.logs, EPOCH_STEPS, SLEEP) as setup:
-        for training in _trainings(options.programs, options.sides, options.mixed):
+        for training in trainings:
             code = measured_code(setup.source.parent)
             if training.name not in failed and is_missing(store, training, code["code"]):
                 result = measure(setup, training)
@@ -161,6 +196,14 @@ def run(options: argparse.Namespace) -> int:
                 if "failure" in result:
                     failed.append(training.name)
     return int(bool(failed))
+
+
+def run(options: argparse.Namespace) -> int:
+    return _make_missing(_trainings(options.programs, options.sides, options.mixed), options)
+
+
+def run_pairs(options: argparse.Namespace) -> int:
+    return _make_missing(_paired_trainings(options.programs, options.sides, options.seeds), options)
 
 
 def review_lines(options: argparse.Namespace) -> int:
@@ -197,11 +240,16 @@ def main() -> int:
 
     runner = commands.add_parser("run", help="make the missing runs")
     runner.set_defaults(call=run)
-    add = runner.add_argument
-    add("--clones", type=Path, required=True, help="the folder with the repositories")
-    add("--logs", type=Path, required=True, help="gets each host's output, and thinwire's logs")
-    add("--programs", nargs="+", choices=CASES, default=list(CASES))
-    add("--sides", nargs="+", choices=SIDES, default=list(SIDES))
+    pairer = commands.add_parser("pairs", help="make the missing runs of the paired seeds")
+    pairer.set_defaults(call=run_pairs)
+    seeds = list(_pairs.SEEDS)
+    pairer.add_argument("--seeds", nargs="+", type=int, choices=seeds, default=seeds)
+    for command, programs in ((runner, CASES), (pairer, PAIRED)):
+        add = command.add_argument
+        add("--clones", type=Path, required=True, help="the folder with the repositories")
+        add("--logs", type=Path, required=True, help="gets each host's output, and thinwire's logs")
+        add("--programs", nargs="+", choices=CASES, default=list(programs))
+        add("--sides", nargs="+", choices=SIDES, default=list(SIDES))
 
     reader = commands.add_parser("lines", help="print or judge thinwire's lines")
     reader.set_defaults(call=review_lines)
@@ -212,7 +260,7 @@ def main() -> int:
 
     for command in (runner, reader):
         command.add_argument("--mixed", action="store_true", help="on the CUDA stand-in")
-    for command in (writer, runner, reader):
+    for command in (writer, runner, pairer, reader):
         command.add_argument("--out", type=Path, default=STORED, help="the file of the stored runs")
     options = parser.parse_args()
     return options.call(options)

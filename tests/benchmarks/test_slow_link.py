@@ -17,6 +17,7 @@ sys.path.insert(0, str(BENCHMARKS))
 benchmark = importlib.import_module("public_ddp.slow_link")
 lines = importlib.import_module("public_ddp._lines")
 netns = importlib.import_module("common.netns")
+pairs = importlib.import_module("public_ddp._pairs")
 runs = importlib.import_module("public_ddp._resumed_runs")
 verdicts = importlib.import_module("public_ddp._verdicts")
 
@@ -50,12 +51,78 @@ def verdict(result: Row, seeds: list[float], program: str = "timm", false: Any =
         ("timm", [80, 84, 82], 76.1, 75.9),
         ("timm", [100, 100, 100], 98.1, 97.9),
         ("mae", [2.0, 2.2, 2.1], 2.39, 2.41),
-        ("mae", [2.0, 2.0, 2.0], 1.0, math.nan),
+        ("mae", [2.0, 2.0, 2.0], 1.0, 2.05),
     ],
 )
-def test_a_metric_may_be_worse_than_the_worst_seed_by_the_margin(program, seeds, level, worse):
+def test_one_run_beyond_the_margin_is_left_to_the_pairs(program, seeds, level, worse):
     assert verdict(a_result(level), seeds, program) == "right"
-    assert verdict(a_result(worse), seeds, program).startswith("wrong: the limit is")
+    assert verdict(a_result(worse), seeds, program).startswith("open: beyond")
+
+
+def test_a_low_metric_hides_no_gross_fault():
+    assert verdict(a_result(math.nan), [80, 81, 82]) == "wrong: its metric is not finite"
+    assert verdict(a_result(10), [80, 81, 82], false=["a false line"]) == "wrong: a false line"
+
+
+def add_pairs(store, program: str, differences: list[float], code: str = "1") -> None:
+    """torchrun's seeds lie far apart, so only a comparison by pairs finds a small difference."""
+    for seed, difference in enumerate(differences):
+        control, ours = benchmark._paired_trainings([program], ["torchrun", "thinwire"], [seed])
+        store.add(benchmark.settings_of(control), {"metric": 10 * seed + 10})
+        whole = {"shares": [0.75, 0.25], "has_waited": seed < 3}
+        result = {"commit": "abc", "code": code, "whole": whole}
+        store.add(benchmark.settings_of(ours), result | {"metric": 10 * seed + 10 + difference})
+
+
+@pytest.mark.parametrize(
+    ("program", "mean", "expected"),
+    [
+        ("swin", -0.75, "right"),
+        ("swin", -0.76, "wrong"),
+        ("swin", 5, "right"),
+        ("rtdetr", 0.75, "right"),
+        ("rtdetr", 0.76, "wrong"),
+        ("rtdetr", -5, "right"),
+    ],
+)
+def test_pairs_may_be_worse_by_two_standard_errors(tmp_path, program, mean, expected):
+    store = benchmark.StoredRows(tmp_path / "runs.jsonl")
+    add_pairs(store, program, 4 * [mean - 1, mean + 1])
+    comparison = benchmark.stored_pairs(store, program)
+    assert comparison.difference() == pytest.approx((mean, 1 / math.sqrt(7)))
+    assert pairs.verdict_of(comparison).startswith(expected)
+
+
+def test_pairs_need_all_seeds_with_one_code(tmp_path):
+    store = benchmark.StoredRows(tmp_path / "runs.jsonl")
+    add_pairs(store, "timm", 4 * [0, 2])
+    row = "| 75 | 3 of 8 | top-1, % | 45.0 (10.0 to 80.0) | 46.0 (10.0 to 82.0) | +1.000 ± 0.378 |"
+    assert f"{row} right |" in benchmark.stored_tables(store)["pairs"]
+    add_pairs(store, "timm", 7 * [0], code="2")
+    assert "open: 7 of 8 pairs" in benchmark.stored_tables(store)["pairs"]
+
+
+@pytest.mark.parametrize("result", [{"failure": "exit codes [1, 1]"}, {"metric": math.inf}])
+def test_one_ruined_run_makes_the_pairs_wrong(tmp_path, result):
+    store = benchmark.StoredRows(tmp_path / "runs.jsonl")
+    add_pairs(store, "swin", 8 * [1])
+    [ours] = benchmark._paired_trainings(["swin"], ["thinwire"], [5])
+    store.add(benchmark.settings_of(ours), {"code": "1", **result})
+    assert pairs.verdict_of(benchmark.stored_pairs(store, "swin")).startswith("wrong with seed 5")
+
+
+@pytest.mark.parametrize("program", ["swin", "sentence_transformers"])
+def test_a_pair_has_no_stop_and_is_stored_apart_from_the_single_run(program):
+    [ours] = benchmark._paired_trainings([program], ["thinwire"], [0])
+    single = benchmark._training(program, "thinwire")
+    assert ours.resume is None
+    assert ours.label != single.label
+    assert benchmark.settings_of(ours) != benchmark.settings_of(single)
+
+
+def test_a_line_tells_whether_a_run_has_waited():
+    assert lines.has_waited(["loss 0.3", "thinwire: each step now waits for its own round"])
+    assert not lines.has_waited(["thinwire: host0 does 75 % and waits 34 %"])
 
 
 @pytest.mark.parametrize("resumed", [{"weights": [7.0, 5.0]}, {"samples": [110, 40]}])

@@ -7,6 +7,7 @@ It runs in the program's folder, with the shim's variables, so that it finds the
 
 from __future__ import annotations
 
+import gc
 import importlib
 import json
 import os
@@ -16,6 +17,7 @@ import torch
 
 
 def main() -> None:
+    gc.disable()  # collections take a fifth of the imports' time, which is most of the work
     # A file that needs thinwire to load would be of no use to most who get it.
     sys.modules["thinwire"] = None
     sys.path.insert(0, os.getcwd())
@@ -29,6 +31,7 @@ def main() -> None:
         with torch.no_grad():
             metrics.append(round(float(score(file)), 5))
     print(json.dumps(metrics))
+    gc.freeze()  # the interpreter would collect once more at its exit
 
 
 if __name__ == "__main__":
