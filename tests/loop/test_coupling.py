@@ -4,6 +4,7 @@ import copy
 
 import pytest
 import torch
+import torch.distributed as dist
 import torch.nn.functional as F
 from torch import nn
 from torch.utils.checkpoint import checkpoint
@@ -311,6 +312,27 @@ def test_the_check_changes_no_gradient_buffer_or_random_number(name):
         return copy.deepcopy([gradients, list(net.buffers()), torch.rand(4)])
 
     torch.testing.assert_close(step(checks=True), step(checks=False), rtol=0, atol=0)
+
+
+@pytest.fixture
+def one_rank():
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    yield
+    dist.destroy_process_group()
+
+
+@pytest.mark.parametrize("finds_unused", [False, True])
+def test_a_loss_is_checked_through_ddp_whatever_else_the_model_returns(one_rank, finds_unused):
+    class Encoder(Net):
+        def forward(self, x):
+            hidden = self.body(x)
+            return {"kind": "text", "x": x, "hidden": hidden, "embedding": self.head(hidden)}
+
+    net = nn.parallel.DistributedDataParallel(Encoder(), find_unused_parameters=finds_unused)
+    batch = Batch(8)
+    first, second = (net(x)["embedding"] for x in (batch.x, batch.view))
+    assert couples_samples([by_broadcast(first, second)], 8)
+    assert not couples_samples([F.mse_loss(first, second)], 8)
 
 
 def test_a_check_that_runs_out_of_memory_leaves_the_backward_pass_alone(monkeypatch):

@@ -13,6 +13,7 @@ checkpointed, and refuse a second pass through a compiled model.
 
 from __future__ import annotations
 
+import itertools
 import math
 import re
 from collections.abc import Callable, Iterable, Sequence
@@ -205,7 +206,7 @@ def _backward(
         if all(gradient is None for gradient in given):
             continue
         try:
-            results = given if node.name() in _IDENTITIES else node(*given)
+            results = _passed_on(node, given) if node.name() in _IDENTITIES else node(*given)
         except RuntimeError:  # it has no second derivative, but the other terms may still tell
             continue
         results = results if isinstance(results, tuple | list) else [results]
@@ -220,6 +221,15 @@ def _backward(
                 gradient = _finite(gradient)
             gradients[edge] = gradients[edge] + gradient if edge in gradients else gradient
     return gradients
+
+
+def _passed_on(node: Any, gradients: Sequence[torch.Tensor | None]) -> list[torch.Tensor | None]:
+    """An identity's gradients, one for each of its edges. A model's output that is no tensor has a
+    place among the gradients, but no edge."""
+    # DDP itself is a further argument before the outputs.
+    are_needed = node.needs_input_grad[-len(gradients) :]
+    needed = itertools.compress(gradients, are_needed)
+    return [None if parent is None else next(needed) for parent, _ in node.next_functions]
 
 
 def _in_order(roots: Iterable[Any], is_followed: Callable[[Any], bool]) -> list[Any]:
