@@ -171,6 +171,12 @@ register(
     Row(_DDP, "forward", "to see a pass for which the script calls this method directly"),
     Row("torch.optim.Optimizer", "add_param_group", "to notice a script's further optimizers"),
     Row(
+        "torch._dynamo.eval_frame",
+        "_callback_from_stance",
+        "to give the ranks' mean to an evaluation by a compiled method or submodule",
+        "warn",
+    ),
+    Row(
         "torch.distributed",
         f"{WAITING} destroy_process_group",
         "to count waits, to share the model at a barrier, and to end the method",

@@ -35,6 +35,7 @@ NEXT_BATCH = "torch.utils.data.dataloader._BaseDataLoaderIter.__next__"
 NEXT_INDICES = "torch.utils.data.dataloader._BaseDataLoaderIter._next_index"
 LOADER_WITH_WORKERS = "torch.utils.data.dataloader._MultiProcessingDataLoaderIter"
 STOP_WORKERS = f"{LOADER_WITH_WORKERS}._shutdown_workers"
+COMPILED_CALL = "torch._dynamo.eval_frame._callback_from_stance"
 UNSCALE = "torch.GradScaler._unscale_grads_"
 NORMS = ("torch.nn.utils.clip_grad._get_total_norm", "torch.nn.utils.get_total_norm")
 
@@ -75,6 +76,7 @@ STEP_SCHEDULED = "_wrapped_by_lr_sched"
 DDP_HOOKS = "_comm_hooks"
 DDP_IGNORED = "_ddp_params_and_buffers_to_ignore"
 NOT_COMPILED = "_torchdynamo_disable"
+PARAMETERS = "_parameters"
 
 
 def find(path: str) -> Any:

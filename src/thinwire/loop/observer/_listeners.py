@@ -78,6 +78,7 @@ FORWARD = (
 )
 AFTER_FORWARD = (Listener.MUTING, Listener.RECORD)
 AFTER_WRAPPER = (Listener.HOOKING, Listener.UNEQUAL, Listener.ON_DEMAND)
+COMPILED = (Listener.ONE_MODEL,)
 
 SCALING = (Listener.GRADIENTS, Listener.BUCKETS)
 # UNEQUAL weights the gradient, and METHOD needs the loss that belongs to it.
@@ -86,6 +87,7 @@ LOSS = (
     Listener.UNEQUAL,
     Listener.START,
     Listener.METHOD,
+    Listener.ONE_MODEL,
     Listener.RESCUE,
     Listener.HOOKING,
     Listener.GOING_ON,

@@ -31,7 +31,14 @@ from torch.optim.optimizer import (
 from thinwire._base.devices import note_activations
 from thinwire._base.patches import COLLECTIVES, WRITERS
 from thinwire._base.patching import patch, patch_everywhere, this_thread
-from thinwire._base.torch_internals import CLIP, NEXT_BATCH, NEXT_INDICES, UNSCALE, tree_leaves
+from thinwire._base.torch_internals import (
+    CLIP,
+    COMPILED_CALL,
+    NEXT_BATCH,
+    NEXT_INDICES,
+    UNSCALE,
+    tree_leaves,
+)
 from thinwire.loop.observer import _listeners as order
 from thinwire.loop.observer._calls import Collective, Forward
 from thinwire.loop.observer._events import Event, Undo
@@ -63,6 +70,7 @@ class Observer:
         indices: around that iterator's draw of a batch's indices.
         before_wrapper: a DDP module or its `forward` is called, before any of its hooks.
         after_wrapper: that call has returned; also gets the output.
+        compiled: a function or module of `torch.compile` is about to run.
         scaling: a GradScaler is about to scale a loss.
         backward: around `torch.autograd.backward`.
         gradient: around `torch.autograd.grad`.
@@ -93,6 +101,9 @@ class Observer:
         self.before_wrapper = Event[OnForward](order.WRAPPER, self._wrapper_call.use)
         self.after_wrapper = Event[Callable[[Forward, Any], object]](
             order.AFTER_WRAPPER, self._wrapper_call.use
+        )
+        self.compiled = Event[Callable[[], object]](
+            order.COMPILED, lambda _: patch(COMPILED_CALL, self._on_compiled)
         )
 
         self._scale = _Shared(lambda: patch(f"{_SCALER}.scale", self._on_scale))
@@ -192,6 +203,11 @@ class Observer:
                 after()
         self.after_wrapper.tell(Forward.of(ddp, args, kwargs), output)
         return output
+
+    def _on_compiled(self, plain: Any, compiler: Any) -> Any:
+        if callable(compiler):  # `torch.compiler.disable` comes here too, without one
+            self.compiled.tell()
+        return plain(compiler)
 
     def _on_scale(self, plain: Any, scaler: torch.GradScaler, outputs: Any) -> Any:
         self.scaling.tell(scaler)

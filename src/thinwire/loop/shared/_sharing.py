@@ -15,6 +15,9 @@
 * TOGETHER: the mean is swapped in on all ranks, until they leave a `with` block.
 * ENDED: the method does its last exchange, and `settle` leaves one model on all ranks.
 
+An evaluation is a call of the model, or any other use of its weights between two training passes
+(`observer/_reads.py`). Both count in eval mode, and without gradients if they are rare.
+
 An own loop sees the mean only while it writes a file or is inside `tw.evaluate`.
 Digests decide what is averaged, and what the script has changed while it saw the mean.
 """
@@ -45,8 +48,9 @@ from thinwire.loop.core._loop import Loop
 from thinwire.loop.launch import current_launch
 from thinwire.loop.observer._calls import Forward, Kind
 from thinwire.loop.observer._listeners import Listener
-from thinwire.loop.observer._model_hooks import add_state_dict_hook
+from thinwire.loop.observer._model_hooks import add_state_dict_hook, members
 from thinwire.loop.observer._observer import observer
+from thinwire.loop.observer._reads import Reads
 from thinwire.loop.shared._mean import (
     AveragingService,
     Mean,
@@ -106,6 +110,9 @@ class Sharing:
         self._epoch_began = self._trains_in_train_mode = False
         self._last_use: dict[str, tuple[int, bool]] = {}
         self._passes_without_grad = RarePasses()
+        self._reads_without_grad = RarePasses()
+        self._reads = [Reads(model, self._on_read) for model in members(module) if hooked]
+        self._last_gradients_kind: Kind | None = None
         self._final: Weights | None = None
         for loop in loops:
             loop.before_zero_grad.append(self.hide)  # the training goes on from there
@@ -117,7 +124,13 @@ class Sharing:
                 undo.callback(substitute(target, switch, on=loop.optimizer))
         if hooked:
             undo.callback(observer.before_forward(module, Listener.ONE_MODEL, self._on_forward))
-            undo.callback(add_state_dict_hook(module, self._on_state_dict))
+            # Gradients that are left over at an epoch's end are followed by no step.
+            undo.callback(observer.loss.listen(Listener.ONE_MODEL, lambda _: self._start_reads()))
+            for model, reads in zip(members(module), self._reads, strict=True):
+                uncompiled = getattr(model, "_orig_mod", model)
+                undo.callback(add_state_dict_hook(uncompiled, self._on_state_dict))
+                undo.callback(observer.compiled.listen(Listener.ONE_MODEL, reads.before_compiled))
+                undo.callback(reads.stop)
         if served:
             undo.callback(observer.loader.listen(Listener.ONE_MODEL, self._on_epoch))
             when_woken.append(self._publish_and_block)
@@ -192,6 +205,7 @@ class Sharing:
             self._swap_out(depth)
             if self.state is not View.ENDED:
                 self.state = outer
+                self._start_reads()
 
     def stepping(self) -> contextlib.AbstractContextManager[None]:
         """Within, a trainer takes a step: the model is the rank's own, also in eval mode."""
@@ -292,6 +306,8 @@ class Sharing:
         self._num_collectives = [self._num_collectives[1], 0]
         if loop is self.loop:
             self._passes_without_grad.after_step()
+            self._reads_without_grad.after_step()
+        self._start_reads()
         if not always_equal(loop.method):
             if loop is self.loop:
                 self.model.note_step()
@@ -314,12 +330,40 @@ class Sharing:
             self.hide()
             self._gradients = self._gradient_versions()
         elif forward.kind is Kind.WITHOUT_GRADIENTS:
-            # That it evaluates is a guess, so there is no warning where the mean can't be had.
-            if self._passes_without_grad.is_rare(self.loop.steps) and self.local:
-                self._request()
-        elif self.showing or not self.local or self._inside_step or _is_critic(forward):
+            self._show_if_rare(self._passes_without_grad)
+        elif not _is_critic(forward):
+            self._show_to_evaluation(forward.kind)
+        if forward.has_gradients:
+            self._last_gradients_kind = forward.kind
+            self._stop_reads()
+
+    def _on_read(self, kind: Kind) -> None:
+        """The script uses the weights, perhaps without calling the model. May block."""
+        if kind is Kind.TRAINING:
             return
-        elif forward.kind is Kind.EVALUATION or self._trains_in_train_mode:
+        # Eval mode says nothing about a model that also trains in it.
+        if kind is not Kind.WITHOUT_GRADIENTS and self._last_gradients_kind is Kind.TRAINING:
+            self._show_to_evaluation(kind)
+        elif kind is not Kind.IN_EVAL_MODE and self._gradients is None:
+            self._show_if_rare(self._reads_without_grad)
+
+    def _start_reads(self) -> None:
+        for reads in self._reads if self.local else ():
+            reads.start()
+
+    def _stop_reads(self) -> None:
+        for reads in self._reads:
+            reads.stop()
+
+    def _show_if_rare(self, passes: RarePasses) -> None:
+        # That it evaluates is a guess, so there is no warning where the mean can't be had.
+        if passes.is_rare(self.loop.steps) and self.local:
+            self._request()
+
+    def _show_to_evaluation(self, kind: Kind) -> None:
+        if self.showing or not self.local or self._inside_step:
+            return
+        if kind is Kind.EVALUATION or self._trains_in_train_mode:
             frequent = self._used_every_step("forward")
             reason = "it evaluates after every step" if frequent else self._request()
             if reason and not ("evaluation" in self._said or self.ranks_agree()):
@@ -480,6 +524,7 @@ class Sharing:
                 self._service.publish(self._moment, self._final)
         self.saved = self.saved if self.saved[0] == self.loop.steps else (-1, {})
         self.state = View.ENDED
+        self._stop_reads()
         if self._service is not None:
             self._service.end()
 
