@@ -121,8 +121,8 @@ def test_batch_norm_is_shared_beside_a_collective_in_each_step():
 
 
 @on_two_and_three
-def test_a_file_with_a_moving_average_is_named():
-    """A state dict after every step costs no exchange, and each file gets a word of its own."""
+def test_a_file_with_a_moving_average_has_the_mean_beside_it():
+    """A state dict after every step costs no exchange."""
     script = Script()
     average = copy.deepcopy(script.model)
 
@@ -136,15 +136,10 @@ def test_a_file_with_a_moving_average_is_named():
         script.train(steps, update)
         with said() as told:
             torch.save({"model": script.model.state_dict(), "ema": average.state_dict()}, "both")
-        assert [text for text in told() if "writes both" in text and "'ema.0.weight'" in text]
+        assert [text for text in told() if "writes" in text] == []
+        assert vector(torch.load("both")["ema"]) == vector(average)
         assert vector(torch.load("both")["model"]) == close_to(mean_after(script.steps))
     tw.finish()
-    with said() as told:
-        torch.save(script.model.state_dict(), "final")
-        torch.save(average, "late")
-    assert [text.partition(",")[0] for text in told()] == [
-        f"thinwire: rank {tw.rank()} writes late"
-    ]
 
 
 @on_two_and_three

@@ -1,4 +1,4 @@
-"""A file holds what the ranks share or gets a warning, however a script has made it.
+"""A file holds what the ranks share, however a script has copied the weights.
 
 An own loop and a hooked script follow one rule. The right values come from plain torch.
 """
@@ -116,8 +116,6 @@ DERIVED = {
     "average in an object.pkl": lambda t: SimpleNamespace(shadow=[x.numpy() for x in t.average]),
     "row of the average.npy": lambda t: t.average[0][9],
     "average in one vector.pt": lambda t: torch.cat([x.flatten() for x in t.average]).half(),
-}
-DERIVED_IN_A_ROUND = {
     "picked rows.pt": lambda t: t.net[0].weight[[7, 2, 30]],
     "normalised.npy": lambda t: nn.functional.normalize(t.net[0].weight[20:25]),
     "quantised.pt": lambda t: (t.net[1].weight * 300).round().to(torch.int8),
@@ -141,7 +139,7 @@ def named(files, argument):
     return [name for name in files if any(f" {name}" in text for text in messages())]
 
 
-@pytest.mark.support("Frameworks", "files of slices, casts and averages of the weights", "works")
+@pytest.mark.support("Frameworks", "files of slices and casts of the weights", "works")
 @on_both_paths
 @pytest.mark.parametrize("file", COPIES)
 def test_a_copy_that_rank_0_alone_writes_inside_a_round_is_taken_from_the_mean(path, file):
@@ -157,32 +155,20 @@ def test_a_copy_that_rank_0_alone_writes_inside_a_round_is_taken_from_the_mean(p
 
 
 @on_both_paths
-def test_what_else_is_made_from_own_weights_is_named_and_nothing_else(path):
+def test_what_else_a_file_holds_is_written_as_it_is(path):
     training = Training(path).train(6)
-    own = DERIVED | DERIVED_IN_A_ROUND
-    inside_a_round = named(own | UNRELATED, training)
-    training.train(2)
-    after_a_round = named(DERIVED | UNRELATED, training) + named(COPIES, training.net)
-    at_round_end = copy.deepcopy(training.net)
-    training.train(1)
+    files = DERIVED | UNRELATED
+    warned = named(files, training)
     tw.finish()
-    after_the_end = named(DERIVED | UNRELATED, training) + named(COPIES, training.net)
-    assert inside_a_round == list(own)
-    assert after_a_round == after_the_end == list(DERIVED)
-    assert named({"best.pt": lambda net: net.state_dict()}, at_round_end) == []
-    training.put(training.average)
-    assert named({"smooth.pt": lambda net: net.state_dict()}, training.net) == ["smooth.pt"]
-    training.net(torch.arange(4)).sum().backward()  # the script trains on by itself
-    assert named({"later.pt": lambda net: net.state_dict()}, training.net) == []
+    assert warned == []
+    torch.testing.assert_close(read("average.pt"), training.average, rtol=0, atol=0)
     assert not hasattr(torch.save, "__wrapped__")
 
 
 @on_both_paths
 @pytest.mark.parametrize("steps", [6, 8])
 @pytest.mark.parametrize("barrier", [False, True])
-def test_an_average_that_only_rank_0_puts_into_the_model_is_named_and_not_mixed(
-    path, steps, barrier
-):
+def test_an_average_that_only_rank_0_puts_into_the_model_is_not_mixed(path, steps, barrier):
     training = Training(path).train(steps)
     if barrier:
         dist.barrier()
@@ -193,7 +179,7 @@ def test_an_average_that_only_rank_0_puts_into_the_model_is_named_and_not_mixed(
         training.put(kept)
     tw.finish()
     if not tw.rank():
-        assert warned == ["smooth.pt"]
+        assert warned == []
         assert torch.equal(read("smooth.pt")["1.weight"], training.average[1])
 
 
@@ -325,13 +311,10 @@ def test_advice_to_an_unedited_script_names_flags(monkeypatch):
     training = Training("hook").train(6)
     with said(verbose=False) as messages:
         training.hook.sharing.warn_of_own("writes its own model to a.pt", "it is late")
-        torch.save(training.average, "average.pt")
-        training.hook.sharing.warn_of_own("writes its own model to b.pt", "it is late")
-        torch.save(training.average, "again.pt")  # neither gets a second warning
+        training.hook.sharing.warn_of_own("writes its own model to b.pt", "it is late")  # no second
     tw.finish()
-    own, average = messages()
+    (own,) = messages()
     assert own.endswith("set every=N in --method so that N divides 6, or use --method ssgd")
-    assert "With --method ssgd all ranks" in average
 
 
 def test_a_state_that_rank_0_has_is_not_sent():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import copy
 import io
 import warnings
 
@@ -97,12 +96,10 @@ def written(folder):
                     torch.save(model.state_dict(), folder / f"step{number}")
                     tw.save(folder.parent / "checkpoints")
                 if number == 5:
-                    best = copy.deepcopy(model.state_dict())
                     save_file(model[0].state_dict(), folder / "part")
                     torch.save({"optimizer": optimizer.state_dict(), "x": X}, folder / "other")
                     torch.save([model.state_dict(), tw.state_dict()], folder / "to resume")
         torch.save(model.state_dict(), folder / "last")
-        torch.save(best, folder / "best")
     return [str(x.message) for x in said if x.category is LocalModelWarning], told.getvalue()
 
 
@@ -191,10 +188,7 @@ def test_weights_that_are_loaded_after_distribute_reach_the_server(found):
 
 
 def test_a_file_holds_the_shared_model_or_is_named(found):
-    for rank, each in enumerate(found):
-        (text,) = each["written"][0]
-        assert f"rank {rank} writes" in text
-        assert "best, and" in text
+    assert [each["written"][0] for each in found] == [[]] * 3
     told = found[0]["written"][1]
     assert [f"checkpoint of step {number} " in told for number in (2, 3, 4)] == [True, True, False]
 

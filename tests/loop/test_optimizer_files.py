@@ -6,9 +6,7 @@ import io
 import json
 
 import pytest
-import safetensors.torch
 import torch
-from framework_hosts import said
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -38,12 +36,3 @@ def test_the_groups_in_json_have_only_the_optimizers_own_keys():
     tw.finish()
     assert [set(json.loads(text)[0]) for text in texts] == [keys, keys]
     assert "thinwire" in state["param_groups"][0]  # for `torch.save`
-
-
-def test_moments_are_not_taken_for_an_average_of_the_weights():
-    _, state, _ = trained_state()
-    flat = {f"{i}/{name}": x for i, each in state["state"].items() for name, x in each.items()}
-    with said() as messages:
-        safetensors.torch.save(flat)
-    tw.finish()
-    assert "resemble" not in str(messages())

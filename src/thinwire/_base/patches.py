@@ -160,7 +160,7 @@ register(
     Row("schedulefree.Optimizer", "train eval", "to average the weights that it evaluates"),
 )
 register(
-    "With local steps, from the training's start until the model is trained again",
+    "While a method with local steps trains",
     *_writers("to check which model a file holds"),
 )
 register(

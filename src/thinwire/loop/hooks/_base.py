@@ -23,7 +23,6 @@ from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._running import at_exit, running
 from thinwire.loop.observer._model_hooks import members
 from thinwire.loop.record._journal import Journal, Values, say
-from thinwire.loop.shared._files import end_last_watch
 from thinwire.methods import SSGD, Continuous, GTopK, Method, TopK
 from thinwire.methods._fitting import has_settings
 from thinwire.methods.auto import chooses_pace
@@ -135,7 +134,6 @@ class AbstractHook(ABC):
 
     def open(self) -> None:
         """Have `tw.finish()` and the program's end close it."""
-        end_last_watch()
         open_hooks.append(self)
         at_exit(close_hooks)
 

@@ -29,7 +29,6 @@ from thinwire.loop.base._equalize import (
     send_missing,
     tensors_in,
 )
-from thinwire.loop.shared._files import note_shared
 from thinwire.units import format_size
 
 _SHORT = 128
@@ -109,7 +108,6 @@ def end_with_one_model(model: nn.Module) -> None:
         )
     with torch.inference_mode(False):
         send_missing(_channel(), missing)
-    note_shared(list(params.values()))
 
 
 def send_files(folder: Path, root: int, sizes: Mapping[str, int], lacking: list[str]) -> None:

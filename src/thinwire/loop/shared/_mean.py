@@ -140,6 +140,11 @@ def edited_unlike(edited: Sequence[float]) -> bool:
     return max(edited) - min(edited) > 0.25  # clamping changes about as many on every rank
 
 
+def other_weights_on(rank: int) -> str:
+    """Why there is no mean where `edited_unlike` holds."""
+    return f"rank {rank} has put other weights into its model, and not all ranks have"
+
+
 def find_mean(control: Control, own: Weights, last: Mean | None = None) -> Mean:
     """Compare digests, average the parameters that differ, and write rank 0's buffers into `own`.
     Nothing is sent again if no rank has changed since `last`. All ranks call. Blocks."""
@@ -421,8 +426,7 @@ class AveragingService:
             if own is None or any(reasons):
                 return next(f"rank {rank} {why}" for rank, why in enumerate(reasons) if why)
             if edited_unlike(edited):
-                rank = edited.index(max(edited))
-                return f"rank {rank} has put other weights into its model, and not all ranks have"
+                return other_weights_on(edited.index(max(edited)))
             self._averaged_at = moment.steps
             mean = find_mean(Control(comm), own, self.last)
             if self._passed < moment.steps:

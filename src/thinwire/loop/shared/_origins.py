@@ -1,9 +1,9 @@
 """Finds the parameters that a tensor was made from, by its values alone.
 
-A copy or a cast has the checksum of its parameter in that dtype. Whatever else was made from a
-parameter, such as a slice, a transpose, a moving average or a quantised copy, rises and falls with
-it. So a few runs of the tensor's values (*probes*) are correlated with the beginning of every row
-and column of every parameter. A match counts if chance can't explain it.
+A copy or a cast has the checksum of its parameter in that dtype. A slice or a transpose begins at
+some row or column of it. So the tensor's first values (a *probe*) are correlated with the beginning
+of every row and column of every parameter. The best match counts if it has the probe's values, and
+chance can't explain that.
 
 Shape suffixes: K probes, W windows of a parameter, N values of a probe or window.
 """
@@ -20,7 +20,7 @@ from torch.nn.functional import normalize
 from thinwire.checkpoints.fingerprints import checksums
 
 _LONG, _SHORT = 64, 8
-"""Values of a probe. Short ones find a concatenation that begins with a small parameter."""
+"""The most values of a probe, and the fewest for which it stays within one row."""
 
 _CHANCE = 1e-6
 """The probability that an unrelated probe matches some window, at which a match counts."""
@@ -33,19 +33,17 @@ _MAX_WINDOWS = 1 << 14
 
 
 class Match(NamedTuple):
-    """A window of a parameter that a probe resembles.
+    """A window of a parameter that a probe is, after a cast to the probe's dtype.
 
     Args:
         name: the parameter's name.
         transposed: whether the window lies in a column.
         row: the row or column at which the window begins.
-        exact: whether the probe is the window, cast to the probe's dtype.
     """
 
     name: str
     transposed: bool
     row: int
-    exact: bool
 
     def cut(self, param: torch.Tensor, like: torch.Tensor) -> torch.Tensor | None:
         """The parameter's values from the window on, in the shape, dtype and device of `like`.
@@ -77,21 +75,20 @@ def copied_from(tensors: Sequence[torch.Tensor], params: Mapping[str, torch.Tens
     return origins
 
 
-def resemblances(
+def beginnings(
     tensors: Sequence[torch.Tensor], params: Mapping[str, torch.Tensor]
-) -> list[list[list[Match]]]:
-    """For each tensor, and for each of its probes from the first values on, the matches.
+) -> list[list[Match]]:
+    """For each tensor, the places in the parameters that have its first values.
 
     >>> weight = torch.randn(50, 16, generator=torch.Generator().manual_seed(0))
-    >>> resemblances([weight[7:8] + 0.001 * weight[0], weight.sum(0, keepdim=True)], {"w": weight})
-    [[[Match(name='w', transposed=False, row=7, exact=False)]], [[]]]
+    >>> beginnings([weight[7:9].half(), weight[7:9] + 0.001], {"w": weight})
+    [[Match(name='w', transposed=False, row=7)], []]
     """
-    results: list[list[list[Match]]] = [[] for _ in tensors]
+    results: list[list[Match]] = [[] for _ in tensors]
     by_length: dict[int, list[tuple[torch.Tensor, list[Match]]]] = defaultdict(list)
     for x, matches in zip(tensors[:_MAX_TENSORS], results, strict=False):
-        for probe in _probes(x):
-            matches.append([])
-            by_length[len(probe)].append((probe, matches[-1]))
+        if (probe := _probe(x)) is not None:
+            by_length[len(probe)].append((probe, matches))
     views = [(name, False, p) for name, p in params.items() if p.numel() > 1]
     views += [(name, True, p.T) for name, _, p in views if p.dim() == 2 and min(p.shape) > 1]
     for length, probes in by_length.items():
@@ -108,8 +105,8 @@ def resemblances(
             chance_K = num_windows * (1 - cosine_K.square()).clamp(min=0) ** freedom_K
             for k in (chance_K < _CHANCE).nonzero()[:, 0].tolist():
                 probe, matches = probes[k]
-                exact = torch.equal(best_KN[k].to(probe.dtype), probe)
-                matches.append(Match(name, transposed, rows_K[k], exact))
+                if torch.equal(best_KN[k].to(probe.dtype), probe):
+                    matches.append(Match(name, transposed, rows_K[k]))
     return results
 
 
@@ -128,16 +125,12 @@ def _windows(x: torch.Tensor, length: int) -> torch.Tensor:
     return rows[:, :length] if width >= length else rows.reshape(-1).unfold(0, length, width)
 
 
-def _probes(x: torch.Tensor) -> list[torch.Tensor]:
-    """The first, the middle and the last window of a tensor, on the host."""
+def _probe(x: torch.Tensor) -> torch.Tensor | None:
+    """The first window of a tensor, on the host."""
     if x.numel() < 4 or x.is_complex() or x.dtype is torch.bool:
-        return []
-    narrow = _width(x) < _SHORT
-    windows = _windows(x, min(x.numel() if narrow else _width(x), _LONG))
-    probes = [windows[row] for row in dict.fromkeys((0, len(windows) // 2, len(windows) - 1))]
-    if narrow and x.numel() > _SHORT:
-        probes.append(windows[0, :_SHORT])
-    return [probe.cpu() for probe in probes]
+        return None
+    is_narrow = _width(x) < _SHORT
+    return _windows(x, min(x.numel() if is_narrow else _width(x), _LONG))[0].cpu()
 
 
 def _slopes(windows_WN: torch.Tensor) -> torch.Tensor:

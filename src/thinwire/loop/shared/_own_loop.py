@@ -31,7 +31,7 @@ from thinwire.loop.core._running import running
 from thinwire.loop.hooks._base import open_hooks
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
-from thinwire.loop.shared._files import end_last_watch, watch_files
+from thinwire.loop.shared._files import watch_files
 from thinwire.loop.shared._mean import Weights, find_mean
 from thinwire.loop.shared._model import Swap
 from thinwire.loop.shared._sharing import Sharing
@@ -44,7 +44,6 @@ sharings: list[Sharing] = []
 def keep_one_model(loops: Sequence[Loop]) -> None:
     """Have the loops of one `distribute` check their model at the first step and at the end, and
     look at the files that the script writes."""
-    end_last_watch()
     last = loops[-1]
     if last.comm.size == 1:
         return

@@ -58,6 +58,7 @@ from thinwire.loop.shared._mean import (
     Weights,
     edited_unlike,
     find_mean,
+    other_weights_on,
 )
 from thinwire.loop.shared._model import SharedModel, always_equal, holds_shared_model
 from thinwire.loop.shared._rare_passes import RarePasses
@@ -490,6 +491,8 @@ class Sharing:
 
     def warn_of_own(self, action: str, reason: str) -> None:
         """Warn that the script uses this rank's own weights, and say how to get the shared ones."""
+        if reason == other_weights_on(self.loop.comm.rank):
+            return  # it means those weights, such as its moving average
         method = self.loop.method
         code = (
             "do it right after torch.distributed.barrier() or wait_for_everyone(), or on all ranks "
@@ -545,8 +548,6 @@ class Sharing:
         if self._service is not None:
             self._service.stop()
         self._final = self._service = None
-        if not always_equal(self.loop.method):
-            self.model.note_shared(self.model.weights().params.values())
 
     def restore_edits(self) -> None:
         """Bring back weights that the script has put into the model after its last step, such as
