@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import io
+import pickle
+import signal
+import threading
+import time
+from pathlib import Path
 
 import pytest
 import torch
@@ -14,7 +20,9 @@ from torch.nn.functional import linear
 from torch.nn.parallel import DistributedDataParallel
 
 import thinwire as tw
-from thinwire.loop.shared import _mean
+from thinwire._base.interrupts import handling
+from thinwire.errors import PeerDiedError
+from thinwire.loop.shared import _mean, _sharing
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("on_hosts")]
 
@@ -242,3 +250,89 @@ def test_training_passes_copies_and_the_last_model_have_plain_modules():
         assert torch.load(io.BytesIO(file.getvalue())).weight.shape == (1, 8)
     assert kinds == {dict} == {type(head._parameters)}
     assert list(head.state_dict()) == ["weight", "bias", "extra"]
+
+
+def interrupt_the_wait(monkeypatch, number=signal.SIGINT):
+    """The signal comes when rank 0 has asked for the mean, which rank 1 is too busy to give."""
+    plain = _mean.AveragingService._wait_for_answer
+
+    def wait(*args):
+        threading.Timer(0.05, signal.pthread_kill, [threading.get_ident(), number]).start()
+        plain(*args)
+
+    monkeypatch.setattr(_mean.AveragingService, "_wait_for_answer", wait)
+
+
+@contextlib.contextmanager
+def while_rank_1_waits(key):
+    store = dist.distributed_c10d._get_default_store()
+    numbers = signal.SIGINT, signal.SIGTERM
+    with handling(dict.fromkeys(numbers, signal.default_int_handler)), said():
+        handlers = list(map(signal.getsignal, numbers))
+        try:
+            yield
+        finally:
+            store.wait([key]) if tw.rank() else store.set(key, "")
+        assert list(map(signal.getsignal, numbers)) == handlers
+    tw.finish()
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize("content", ["state dict", "parameters"])
+def test_a_signal_while_a_save_waits_for_the_mean_leaves_a_whole_file(monkeypatch, content, number):
+    script = Script().train(3)
+    net = script.net
+    interrupt_the_wait(monkeypatch, number)
+    with while_rank_1_waits(f"{content} {number}"):
+        if not tw.rank():
+            with pytest.raises(KeyboardInterrupt), open("last.pt", "wb") as file:  # noqa: PT012
+                weights = (
+                    net.state_dict() if content == "state dict" else dict(net.named_parameters())
+                )
+                torch.save([weights, script.optimizer.state_dict()], file)
+            assert torch.load("last.pt")[0]["head.bias"].tolist() == script.weights()[4]
+
+
+@pytest.mark.parametrize("then", ["trains", "idles"])
+def test_a_signal_is_not_lost_where_no_file_follows_the_state_dict(monkeypatch, then):
+    script = Script().train(3)
+    interrupt_the_wait(monkeypatch)
+    monkeypatch.setattr(_sharing, "_UNTIL_WRITE", 0.2 if then == "idles" else 600)
+    with while_rank_1_waits(then):
+        if not tw.rank():
+            with pytest.raises(KeyboardInterrupt):  # noqa: PT012
+                script.net.state_dict()
+                for _ in range(3000 if then == "idles" else 0):
+                    time.sleep(0.01)
+                script.net(X) if then == "trains" else None
+
+
+def test_a_signal_inside_a_writer_waits_until_the_file_is_flushed():
+    class Interrupting:
+        def __reduce__(self):
+            signal.raise_signal(signal.SIGINT)
+            return int, ()
+
+    def read(*_):
+        seen.append(pickle.loads(Path("state.pkl").read_bytes()))
+
+    seen = []
+    Script().train(3)
+    with handling({signal.SIGINT: read}), open("state.pkl", "wb") as file:
+        pickle.dump([Interrupting(), 1], file)
+    tw.finish()
+    assert seen == [[0, 1]]
+
+
+def test_a_rank_that_fails_during_a_save_leaves_a_whole_file(monkeypatch):
+    def fail(*_):
+        raise PeerDiedError(1, "rank 1 has died")
+
+    script = Script().train(3)
+    monkeypatch.setattr(_mean.AveragingService, "request", fail)
+    with said() as messages, open("last.pt", "wb") as file:
+        torch.save(script.net.state_dict(), file)
+    own = script.weights()[4]
+    tw.finish()
+    assert torch.load("last.pt")["head.bias"].tolist() == own
+    assert any("because another rank has ended" in text for text in messages())

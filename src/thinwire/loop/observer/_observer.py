@@ -29,6 +29,7 @@ from torch.optim.optimizer import (
 )
 
 from thinwire._base.devices import note_activations
+from thinwire._base.held_signals import held_signals
 from thinwire._base.patches import COLLECTIVES, WRITERS
 from thinwire._base.patching import patch, patch_everywhere, this_thread
 from thinwire._base.torch_internals import (
@@ -86,6 +87,7 @@ class Observer:
         buffers: around DDP's broadcast of a model's buffers.
         message: around a send to single ranks.
         write: around the writing of a file, with the writer's arguments and the file's name.
+            Ctrl-C and SIGTERM wait until it has ended.
         wrapping: around DDP's constructor.
         new_parameters: around an optimizer's `add_param_group`, which its constructor calls too.
         end: around `destroy_process_group`.
@@ -273,11 +275,16 @@ class Observer:
         arguments = [*args, *kwargs.values()]
         names = (getattr(x, "name", None) if isinstance(x, io.IOBase) else x for x in arguments)
         file = next((str(x) for x in names if isinstance(x, str | os.PathLike)), "a file")
-        self._writing.add(thread)
-        try:
-            return self.write.around(write, arguments, file)
-        finally:
-            self._writing.discard(thread)
+        with held_signals.holding():
+            self._writing.add(thread)
+            try:
+                result = self.write.around(write, arguments, file)
+            finally:
+                self._writing.discard(thread)
+            for argument in arguments if held_signals.caught else ():
+                if isinstance(argument, io.IOBase):  # the signal may end the process at once
+                    argument.flush()
+        return result
 
 
 def _around(listeners: Sequence[Listener], target: str, owner: Any = None) -> Event[Around]:

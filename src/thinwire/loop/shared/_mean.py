@@ -337,12 +337,15 @@ class AveragingService:
         """Whether the mean after so many steps, which are this rank's last, has been found."""
         return self.last is not None or self._averaged_at == steps
 
-    def request(self, moment: Moment, wake_others: Callable[[], None]) -> Mean | str:
+    def request(
+        self, moment: Moment, wake_others: Callable[[], None], why_give_up: Callable[[], str]
+    ) -> Mean | str:
         """The mean of all ranks' copies, this one's among them, or why there is none. Blocks.
 
         Args:
             moment: at which this rank has published.
             wake_others: has those ranks publish that wait for this one in a collective.
+            why_give_up: ends the wait as soon as it returns a reason.
         """
         last, own = self.last, self._published[moment]
         if last is not None and last.own.digests == own.digests and not self._meeting:
@@ -352,26 +355,28 @@ class AveragingService:
             self._send(["ask", self._comm.rank, *moment, self.collectives])
             wake_others()
             with self._comm.phase("wait"):
-                self._wait_for_answer()
+                self._wait_for_answer(why_give_up)
             if self._answer is None:
+                if reason := why_give_up():
+                    return reason
                 self._task.wait()
             assert self._answer is not None
             return self._answer
         finally:
             self._requested = self._answer = None
 
-    def _wait_for_answer(self) -> None:
+    def _wait_for_answer(self, why_give_up: Callable[[], str]) -> None:
         """Another rank may wait for this one where thinwire doesn't see it, until its patience
         ends. That is no deadlock, but the check would take one long wait for one. Blocks."""
         patience_ends = time.monotonic() + self._patience + 3 * min(self._step_times)
-        while self._answer is None and not self._task.done:
+
+        def is_over() -> bool:
+            return self._answer is not None or self._task.done or bool(why_give_up())
+
+        while not is_over():
             now = time.monotonic()
             until = now + _RENEWED_WAIT if now < patience_ends else math.inf
-            self._comm.until(
-                lambda until=until: (
-                    self._answer is not None or self._task.done or time.monotonic() > until
-                )
-            )
+            self._comm.until(lambda until=until: is_over() or time.monotonic() > until)
 
     def stop(self) -> None:
         """End the task. All ranks call, once none can ask any more."""
@@ -401,8 +406,9 @@ class AveragingService:
             if message[0] == "stop":
                 return
             _, asker, steps, evaluating, entered = message
-            answer = self._meet(comm, Moment(steps, evaluating), entered)
-            if asker == comm.rank:
+            moment = Moment(steps, evaluating)
+            answer = self._meet(comm, moment, entered)
+            if asker == comm.rank and moment == self._requested:  # or the script has given up
                 self._answer = answer
 
     def _meet(self, comm: Comm, moment: Moment, entered: int) -> Mean | str:

@@ -38,9 +38,11 @@ from torch import nn
 
 from thinwire._base.advice import method_words, worded
 from thinwire._base.fibers import inside_backward
+from thinwire._base.held_signals import held_signals
 from thinwire._base.observing import explain
 from thinwire._base.patching import substitute, this_thread
 from thinwire._base.torch_internals import version
+from thinwire.errors import PeerDiedError, WorkerFailedError
 from thinwire.loop.base._equalize import equalize
 from thinwire.loop.base._wrappers import asked_by_thinwire
 from thinwire.loop.core._catching_up import caught_up, wake_waiting, when_woken
@@ -64,6 +66,11 @@ from thinwire.loop.shared._model import SharedModel, always_equal, holds_shared_
 from thinwire.loop.shared._rare_passes import RarePasses
 from thinwire.methods import Continuous
 from thinwire.units import format_size
+
+_UNTIL_WRITE = 5.0
+"""Seconds in which a script that has taken a state dict is expected to begin writing it."""
+
+_STOPPED = "the run is being stopped"
 
 
 class LocalModelWarning(UserWarning):
@@ -267,8 +274,8 @@ class Sharing:
         if self.showing or self.state is View.TOGETHER:
             return ""
         # The others may end before they answer, and a signal's handler may run inside an exchange.
-        if current_launch().is_stopping():
-            return "the run is being stopped"
+        if current_launch().is_stopping() or held_signals.caught:
+            return _STOPPED
         situation = self._moment, self.model.edited()
         if self._refusal is not None and self._refusal[0] == situation:
             return self._refusal[1]
@@ -282,7 +289,9 @@ class Sharing:
             return "a training step is under way"
         self._publish()
         self.before_waiting()
-        answer = self._service.request(self._moment, wake_waiting)
+        answer = self._service.request(
+            self._moment, wake_waiting, lambda: _STOPPED if held_signals.caught else ""
+        )
         if isinstance(answer, str):
             self._refusal = situation, answer
             return answer
@@ -335,6 +344,7 @@ class Sharing:
         elif not _is_critic(forward):
             self._show_to_evaluation(forward.kind)
         if forward.has_gradients:
+            held_signals.deliver()  # no file has followed the state dict
             self._last_gradients_kind = forward.kind
             self._stop_reads()
 
@@ -384,7 +394,14 @@ class Sharing:
     def show_for_file(self) -> str:
         """Show the mean, since the model is being saved; returns why that can't be, or "". May
         block."""
-        reason = self._request()
+        # The script may have emptied its last checkpoint by opening it. So it must get to write,
+        # if only its own weights. Another rank's failure is raised again by the next exchange.
+        with held_signals.holding(linger=_UNTIL_WRITE):
+            try:
+                reason = self._request()
+            except (PeerDiedError, WorkerFailedError):
+                reason = "another rank has ended"
+                self._refusal = (self._moment, self.model.edited()), reason
         if self.state is View.SHOWN:
             self.saved = self.loop.steps, self.model.digests
         elif reason and self.loop.method.paced and self.ranks_agree():

@@ -3,6 +3,7 @@
 The script gets the signal and its time to save, as under torchrun. If it doesn't save, rank 0
 rescues the weights. No handler is installed here, since scripts and frameworks look for one and
 call it. Instead the launcher announces the signal in the mailbox, and the rank answers.
+A signal that comes during a save waits for its end (`_base/held_signals.py`).
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from typing import Any
 
 from torch import nn
 
+from thinwire._base.held_signals import held_signals
 from thinwire._base.system.signals import CAN_INTERRUPT, TERMINATE
 from thinwire.loop import rank
 from thinwire.loop.interface import Listener, items_in, observer
@@ -97,7 +99,7 @@ class Stopping:
         self._has_noticed = True
         self._models = self._rescue.models()  # or they may be gone when the script has returned
         is_interrupt = self._mailbox.stop.read() == signal.SIGINT.name
-        if not is_interrupt and signal.getsignal(TERMINATE) is signal.SIG_DFL:
+        if not is_interrupt and held_signals.handler_of(TERMINATE) is signal.SIG_DFL:
             self._save_and_advise()  # the signal will end this process at once
         self._mailbox.ready(self._mailbox.rank).write()
         if is_interrupt and not CAN_INTERRUPT:
