@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader
 
 import thinwire as tw
 from thinwire._base import advice
+from thinwire.checkpoints._writing import wait_for_writers
 from thinwire.loop.hooks import _checkpoints
 from thinwire.loop.shared import _mean
 from thinwire.methods import LocalSGD, Traits
@@ -341,3 +342,21 @@ def test_a_state_that_rank_0_has_is_not_sent():
     tw.finish()
     assert again < first - 2.5 * size
     assert at_round_end < first - 0.9 * size
+
+
+@pytest.mark.parametrize("method", ["localsgd", "diloco", "continuous", "dpsgd", "asgd"])
+def test_the_model_of_a_checkpoint_is_the_mean_and_each_rank_keeps_its_own(method, tmp_path):
+    training = Training("own loop", method).train(6)
+    expected = training.mean().state_dict()
+    own = copy.deepcopy(training.net.state_dict())
+    expected["2.running_mean"] = torch.tensor(gathered(own["2.running_mean"].tolist())[0])
+    assert tw.save(tmp_path / str(tw.rank()))
+    torch.testing.assert_close(training.net.state_dict(), own, rtol=0, atol=0)
+    tw.finish()
+    wait_for_writers(tmp_path / str(tw.rank()))
+    (folder,) = (tmp_path / str(tw.rank())).glob("0*")
+    saved = torch.load(folder / "model.pt")
+    for name in ("0.weight", "1.bias", "2.running_mean"):
+        torch.testing.assert_close(saved[name], expected[name])
+    (entry,) = torch.load(folder / f"rank-{tw.rank()}-of-2.pt")["runners"]
+    assert torch.equal(entry["params"]["0.weight"], own["0.weight"])

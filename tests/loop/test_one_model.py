@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import io
 import warnings
 
 import pytest
@@ -84,10 +82,7 @@ def loaded(method, ranks):
 def written(folder):
     _mean._OWN_LOOP_PATIENCE = 60.0  # all ranks come, however busy the machine is
     model, optimizer = pair()
-    with (
-        warnings.catch_warnings(record=True) as said,
-        contextlib.redirect_stderr(io.StringIO()) as told,
-    ):
+    with warnings.catch_warnings(record=True) as said:
         warnings.simplefilter("default")
         with tw.distribute(model, optimizer, method="localsgd", every=4):
             for number in range(1, 8):
@@ -100,7 +95,7 @@ def written(folder):
                     torch.save({"optimizer": optimizer.state_dict(), "x": X}, folder / "other")
                     torch.save([model.state_dict(), tw.state_dict()], folder / "to resume")
         torch.save(model.state_dict(), folder / "last")
-    return [str(x.message) for x in said if x.category is LocalModelWarning], told.getvalue()
+    return [str(x.message) for x in said if x.category is LocalModelWarning]
 
 
 def saved_last(folder, steps, **settings):
@@ -187,10 +182,8 @@ def test_weights_that_are_loaded_after_distribute_reach_the_server(found):
     assert [each["loaded on all"] for each in found] == [[([1.0] * 4, [])] * 3] * 3
 
 
-def test_a_file_holds_the_shared_model_or_is_named(found):
-    assert [each["written"][0] for each in found] == [[]] * 3
-    told = found[0]["written"][1]
-    assert [f"checkpoint of step {number} " in told for number in (2, 3, 4)] == [True, True, False]
+def test_no_file_of_an_own_loop_gets_a_warning(found):
+    assert [each["written"] for each in found] == [[]] * 3
 
 
 @pytest.mark.parametrize(("case", "copies"), [("equal", 0), ("by speed", 0), ("one goes on", 1)])

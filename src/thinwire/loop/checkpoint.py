@@ -33,9 +33,7 @@ from thinwire.loop.launch import current_launch
 from thinwire.loop.public import finish
 from thinwire.loop.record._stats import own_grads
 from thinwire.loop.sharding import ShardedLoader
-from thinwire.loop.shared._model import holds_shared_model
-from thinwire.loop.shared._own_loop import keep_own_weights, restore_own_weights
-from thinwire.loop.shared._sharing import when_to_save
+from thinwire.loop.shared._own_loop import keep_own_weights, restore_own_weights, sharings
 from thinwire.runtime.checkpoint import load_checkpoint, refuse_unresumable, save_checkpoint
 from thinwire.runtime.frozen import listed, unwrapped
 from thinwire.runtime.signals import WITHIN, Stopped, Stopping
@@ -77,6 +75,7 @@ def save(folder: str | os.PathLike[str], *, every: int = 0, keep: int = 2, **val
         tw.save("checkpoints", every=500, loader=loader, scheduler=scheduler)
 
     The model, the optimizer, the method's state and the global random generators are always saved.
+    Where the ranks' models differ, `model.pt` gets their mean, for which the call waits.
     A checkpoint is either complete or absent. A write that fails gives a warning, and the training
     goes on with the earlier checkpoints in place.
 
@@ -290,7 +289,9 @@ class _Training:
             self._told.append("data")
         if stops or not every:
             store.wait(_PATIENCE)
-        begun = self._write(store, max(steps), values, places)
+        # On a slow link the mean may take longer than a run that is told to stop has left.
+        shared = {} if stops else self._shared_model(store)
+        begun = shared is not None and self._write(store, max(steps), values, places, shared)
         if stops:
             store.wait()
             finish()
@@ -314,7 +315,25 @@ class _Training:
                     "forward pass; with tw.rounds(), in the outer loop"
                 )
 
-    def _write(self, store: Store, steps: int, values: Mapping[str, Any], places: Any) -> bool:
+    def _shared_model(self, store: Store) -> dict[int, torch.Tensor] | None:
+        """See `Sharing.mean_tensors`; None if the checkpoint is skipped, since the previous one is
+        still being written. All ranks call. Blocks."""
+        shared: dict[int, torch.Tensor] = {}
+        apart = [sharing for sharing in sharings if not sharing.loop.method.traits.lockstep]
+        if apart and any(self._ranks.share(store.busy, "checkpoint wanted")):
+            return None
+        for sharing in apart:
+            shared |= sharing.mean_tensors()
+        return shared
+
+    def _write(
+        self,
+        store: Store,
+        steps: int,
+        values: Mapping[str, Any],
+        places: Any,
+        shared: Mapping[int, torch.Tensor],
+    ) -> bool:
         extras = {
             "settings": [note_settings(loop.optimizer) for loop in running],
             "classes": {name: type(value).__name__ for name, value in values.items()},
@@ -324,14 +343,7 @@ class _Training:
             "objects": {k: state_of(v, k) for k, v in values.items() if has_state(v)},
             "values": {k: v for k, v in values.items() if not has_state(v)},
         }
-        begun = save_checkpoint(store, [loop.runner for loop in running], steps, extras)
-        own = [x for x in running if not holds_shared_model(x) and len(x.worker.models) != 1]
-        if begun and own:
-            self._say(
-                f"the checkpoint of step {steps} resumes every rank, but its model.pt is one "
-                f"rank's own model. For the model that all ranks share, {when_to_save(own[0])}"
-            )
-        return begun
+        return save_checkpoint(store, [loop.runner for loop in running], steps, extras, shared)
 
     def _tell_once(self, what: str, text: str, speaker: int = 0) -> None:
         if what not in self._told:

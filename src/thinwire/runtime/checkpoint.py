@@ -1,6 +1,6 @@
 """Runners' snapshots in a checkpoint, and back again on any number of ranks.
 
-    model.pt         a plain state dict: the global model, without frozen weights
+    model.pt         a plain state dict: the model that all ranks share, without frozen weights
     optimizer.pt     the optimizers, where the method keeps all ranks equal
     rank-R-of-P.pt   method state and buffers; local weights and optimizers where ranks differ
     frozen.pt        see `thinwire.runtime.frozen`
@@ -40,7 +40,11 @@ def refuse_unresumable(method: Method, what: str) -> None:
 
 
 def save_checkpoint(
-    store: Store, runners: Sequence[Runner], steps: int, extras: Mapping[str, Any] | None = None
+    store: Store,
+    runners: Sequence[Runner],
+    steps: int,
+    extras: Mapping[str, Any] | None = None,
+    shared: Mapping[int, torch.Tensor] | None = None,
 ) -> bool:
     """Start to write a checkpoint, as `Store.save` does. All ranks call, between two steps.
 
@@ -49,6 +53,8 @@ def save_checkpoint(
         runners: in the same order on all ranks and when loading.
         steps: for the checkpoint's name.
         extras: further values of this rank; `Found.own` returns them.
+        shared: the values that `model.pt` gets, by the `id` of the models' tensors. Without them
+            it gets the method's global model, or else this rank's.
     """
     model, optimizers, entries = {}, {}, []
     states = [unwrapped(runner.body.model.state_dict()) for runner in runners]
@@ -68,7 +74,11 @@ def save_checkpoint(
         else:
             entry["params"] = {name: x for name, x in weights.items() if name in params}
             entry["optimizers"] = snapshot.optimizers
-            if (global_params := runner.global_params) is not None:
+            if shared:
+                tensors = unwrapped(runner.body.model.state_dict(keep_vars=True))
+                for name in (name for name in weights if id(tensors[name]) in shared):
+                    weights[name] = shared[id(tensors[name])].to(weights[name].dtype)
+            elif (global_params := runner.global_params) is not None:
                 named = _named(runner, global_params)
                 weights = {name: named.get(name, x) for name, x in weights.items()}
         entries.append(entry)

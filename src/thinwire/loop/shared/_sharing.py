@@ -29,6 +29,7 @@ import functools
 import math
 import warnings
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from enum import Enum, auto
 from types import MethodType
 from typing import Any
@@ -268,6 +269,19 @@ class Sharing:
         if self._service is not None and not self.showing:
             self._service.last = mean
         return mean
+
+    def mean_tensors(self) -> dict[int, torch.Tensor]:
+        """The shared model's values, by the `id` of the tensors that may differ from them. The
+        model stays as it is. All ranks call. Blocks."""
+        if self.loop.chooser is not None:
+            self.loop.chooser.shown()
+        with torch.inference_mode(False):
+            own = self.model.weights()
+            own = replace(own, buffers={name: x.clone() for name, x in own.buffers.items()})
+        module = self.model.module
+        tensors = dict([*module.named_parameters(), *module.named_buffers()])
+        values = own.params | own.buffers | self._find_mean(own).params
+        return {id(tensors[name]): x for name, x in values.items()}
 
     def _request(self) -> str:
         """Show the mean on this rank alone; returns why that can't be, or "". May block."""
