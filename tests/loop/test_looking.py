@@ -54,7 +54,7 @@ class Script:
         self.data = torch.Generator().manual_seed(tw.rank())
         self.model = DistributedDataParallel(wrap(self.net))
         settings = {"pace": "equal"} if method == "continuous" else {"every": 100}
-        tw.ddp_hook(self.model, method=method, deadline=60, **settings)
+        self.hook = tw.ddp_hook(self.model, method=method, deadline=60, **settings)
 
     def backward(self):
         self.model(torch.randn(4, 8, generator=self.data)).backward()
@@ -127,6 +127,25 @@ def test_all_ranks_get_the_same_scores_from_a_method_under_continuous():
             scores.append(script.net.predict(X).item())
     tw.finish()
     assert gathered(scores) == [scores] * 2
+
+
+def test_ranks_that_ask_at_once_get_one_mean(monkeypatch):
+    found, plain = [], _mean.find_mean
+
+    def find_mean(control, *args):
+        control.comm.until(lambda: bool(found or script.hook.sharing._service._requested))
+        found.append(None)
+        return plain(control, *args)
+
+    script = Script().train(3)
+    script.model.eval()
+    with monkeypatch.context() as patch, torch.no_grad():
+        patch.setattr(_mean, "find_mean", find_mean)
+        score = script.net.predict(X).item()
+        scores = gathered(score)
+    tw.finish()
+    assert scores == [score] * 2
+    assert len(found) == 1
 
 
 def test_compiled_code_and_the_model_inside_it_get_the_mean():

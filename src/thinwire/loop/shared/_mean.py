@@ -407,11 +407,11 @@ class AveragingService:
                 return
             _, asker, steps, evaluating, entered = message
             moment = Moment(steps, evaluating)
-            answer = self._meet(comm, moment, entered)
+            answer = self._meet(comm, moment, entered, asker)
             if asker == comm.rank and moment == self._requested:  # or the script has given up
                 self._answer = answer
 
-    def _meet(self, comm: Comm, moment: Moment, entered: int) -> Mean | str:
+    def _meet(self, comm: Comm, moment: Moment, entered: int, asker: int) -> Mean | str:
         self._meeting, began = moment, time.monotonic()
         try:
             comm.until(
@@ -427,8 +427,13 @@ class AveragingService:
             )
             if own is not None and own.jumped_at > moment.steps:
                 reason = "has gone on from other weights"
-            reports = Control(comm).share([reason, own and own.edited], "offered")
-            reasons, edited = zip(*reports, strict=True)
+            # Ranks that ask at once must get one mean. A second would be rounded differently.
+            last = self.last if asker == comm.rank else None
+            is_answered = bool(last and own and last.own.digests == own.digests)
+            reports = Control(comm).share([reason, own and own.edited, is_answered], "offered")
+            reasons, edited, answered = zip(*reports, strict=True)
+            if any(answered):
+                return last or ""
             if own is None or any(reasons):
                 return next(f"rank {rank} {why}" for rank, why in enumerate(reasons) if why)
             if edited_unlike(edited):
