@@ -300,6 +300,9 @@ for x in torch.utils.data.DataLoader(X[dist.get_rank(), :5], None):
     optimizer.zero_grad()
     (model(x.to(device))[:, 0] - x.to(device).sum(1)).square().mean().backward()
     optimizer.step()
+with torch.no_grad():
+    output = model.eval().module[0](torch.ones(1, 4, device=device))
+torch.save(output.cpu(), f"{dist.get_rank()}.pt")
 if dist.get_rank() == 0:
     torch.save(model.module.state_dict(), "model.pt")
 dist.destroy_process_group()
@@ -315,8 +318,11 @@ def by_the_command(rank, size, folder):
     return end.value.code or 0
 
 
-def test_an_unedited_script_saves_the_mean_from_the_gpu(tmp_path):
+def test_an_unedited_script_evaluates_and_saves_the_mean_from_the_gpu(tmp_path):
     (tmp_path / "train.py").write_text(UNEDITED)
     assert run_processes(by_the_command, 2, tmp_path, deadline=400) == [0, 0]
     saved = torch.load(tmp_path / "model.pt", map_location="cpu")
     assert vector(saved) == pytest.approx(replicas(Net, STEPS, every=2), abs=1e-6)
+    for rank in (0, 1):
+        output = torch.load(tmp_path / f"{rank}.pt")[0]
+        torch.testing.assert_close(output, saved["0.weight"].sum(1) + saved["0.bias"])
