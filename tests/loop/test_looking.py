@@ -259,6 +259,9 @@ def test_training_passes_copies_and_the_last_model_have_plain_modules():
     stop = head.register_forward_pre_hook(lambda x, _: kinds.add(type(x._parameters)))
     script.train(3)
     stop.remove()
+    head.removed = nn.Parameter(torch.ones(1), requires_grad=False)
+    script.train(1)
+    del head.removed
     head.extra = nn.Parameter(torch.ones(1), requires_grad=False)
     for _ in head.parameters():  # a loop that spans training passes
         script.train(1)

@@ -41,9 +41,10 @@ class _Parameters(dict[str, Any]):
 
 def _copy(source: dict[str, Any], target: dict[str, Any]) -> None:
     # A loop of the script over `parameters()` may be inside the target, which must keep its size.
-    if list(source) != list(target):
-        target.clear()
     target.update(source)
+    if len(target) != len(source):  # a parameter has been removed
+        target.clear()
+        target.update(source)
 
 
 class Reads:
