@@ -18,6 +18,7 @@ LANES = 64
 
 _FLOAT, _INT, _WORD = ir.FloatType(), ir.IntType(32), ir.IntType(LANES)
 _FLOATS, _INTS = ir.VectorType(_FLOAT, LANES), ir.VectorType(_INT, LANES)
+_BITS, _BYTES = ir.VectorType(ir.IntType(1), LANES), ir.VectorType(ir.IntType(8), LANES)
 _MAGNITUDE = 0x7FFFFFFF
 """All bits of a float32 but its sign. As integers, magnitudes are in the same order, NaN last."""
 
@@ -73,6 +74,87 @@ def add_lanes(_, memory, grad, scale, out, at, threshold):
         return builder.bitcast(builder.icmp_unsigned(">=", magnitude, limit), _WORD)
 
     return signature, generate
+
+
+@_in_place
+def lanes_from(_, values, at, limit):
+    """Two uint64 for the `LANES` float32 from `at` on, which must be there: a bit for each one that
+    is at least `limit`, and a bit for each one that is at most `-limit`."""
+    words = types.UniTuple(types.uint64, 2)
+
+    def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        lanes = builder.load(_lanes_in(context, builder, signature, args, _FLOATS), align=4)
+        limits = _spread(builder, args[2])
+        above = builder.fcmp_ordered(">=", lanes, limits)
+        below = builder.fcmp_ordered("<=", lanes, builder.fneg(limits))
+        masks = [builder.bitcast(mask, _WORD) for mask in (above, below)]
+        return context.make_tuple(builder, words, masks)
+
+    return words(values, types.uint64, types.float32), generate
+
+
+@_in_place
+def add_signed_lanes(_, values, at, positive, negative, size):
+    """`values = values + positive · size − negative · size` for the `LANES` float32 from `at` on,
+    which must be there. `positive` and `negative` are uint64, with a bit for each lane."""
+
+    def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        sizes = _spread(builder, args[4])
+        zeros = builder.fmul(sizes, ir.Constant(_FLOATS, None))  # or NaN, as in torch
+        added, taken = (builder.select(builder.bitcast(x, _BITS), sizes, zeros) for x in args[2:4])
+        place = _lanes_in(context, builder, signature, args, _FLOATS)
+        total = builder.fsub(builder.fadd(builder.load(place, align=4), added), taken)
+        builder.store(total, place, align=4)
+        return context.get_dummy_value()
+
+    return types.void(values, types.uint64, types.uint64, types.uint64, types.float32), generate
+
+
+@_in_place
+def add_e3m0_lanes(_, values, at, codes, start, scale):
+    """Add what the bytes of `codes` from `start` on stand for to the `LANES` float32 from `at` on.
+    Both must be there. See `few_bits.from_e3m0`."""
+    narrow, wide = (ir.VectorType(ir.IntType(bits), LANES // 2) for bits in (8, 16))
+
+    def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        def each(number: int, kind: Any = _INTS) -> Any:
+            return ir.Constant(kind, [number] * kind.count)
+
+        source = _lanes_in(context, builder, signature, args, narrow, argument=2)
+        pairs = builder.zext(builder.load(source, align=1), wide)
+        pairs = builder.or_(pairs, builder.shl(pairs, each(4, wide)))  # a byte for each code
+        code = builder.zext(builder.bitcast(pairs, _BYTES), _INTS)
+        power = builder.and_(code, each(7))
+        level = builder.shl(builder.add(power, each(120)), each(23))  # 2^(power − 7)
+        level = builder.select(builder.icmp_unsigned("==", power, each(0)), each(0), level)
+        level = builder.or_(level, builder.shl(builder.and_(code, each(8)), each(28)))
+        added = builder.fmul(builder.bitcast(level, _FLOATS), _spread(builder, args[4]))
+        place = _lanes_in(context, builder, signature, args, _FLOATS)
+        builder.store(builder.fadd(builder.load(place, align=4), added), place, align=4)
+        return context.get_dummy_value()
+
+    return types.void(values, types.uint64, codes, types.uint64, types.float32), generate
+
+
+@_in_place
+def nonzero_lanes(_, data, at):
+    """A uint64 with a bit for each of the `LANES` bytes from `at` on, which must be there."""
+
+    def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        lanes = builder.load(_lanes_in(context, builder, signature, args, _BYTES), align=1)
+        return builder.bitcast(builder.icmp_unsigned("!=", lanes, ir.Constant(_BYTES, None)), _WORD)
+
+    return types.uint64(data, types.uint64), generate
+
+
+@_in_place
+def count_bits(_, word):
+    """The number of bits that are set in a uint64, as int64."""
+
+    def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        return builder.ctpop(args[0])
+
+    return types.int64(types.uint64), generate
 
 
 @_in_place
@@ -133,5 +215,12 @@ def prefetch(_, data, at):
 
 
 def _word_in(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-    data = context.make_array(signature.args[0])(context, builder, args[0]).data
-    return builder.bitcast(builder.gep(data, [args[1]]), _WORD.as_pointer())
+    return _lanes_in(context, builder, signature, args, _WORD)
+
+
+def _lanes_in(
+    context: Any, builder: Any, signature: Any, args: Any, kind: Any, argument: int = 0
+) -> Any:
+    """A pointer to `kind` in an array, at the index that the next argument gives."""
+    data = context.make_array(signature.args[argument])(context, builder, args[argument]).data
+    return builder.bitcast(builder.gep(data, [args[argument + 1]]), kind.as_pointer())

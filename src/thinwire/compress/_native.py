@@ -12,6 +12,10 @@ from thinwire._base.compiled import note_compiled
 from thinwire._base.compiling import load_kernels
 
 _ROUNDS = "thinwire.compress._numba_rounds"
+_CHANGES = "thinwire.compress._numba_changes"
+
+_loaded: dict[str, ModuleType] = {}
+"""`sys.modules` would also show a module that another thread is still compiling."""
 
 
 @functools.cache
@@ -28,9 +32,20 @@ def round_kernels(x: torch.Tensor, least: int) -> ModuleType | None:
     return load_kernels(_ROUNDS) if suited and x.numel() >= least else None
 
 
+def load_change_kernels() -> None:
+    """Load `thinwire.compress._numba_changes`, and the kernels of rounds that it builds on."""
+    if load_kernels(_ROUNDS) is not None and (module := load_kernels(_CHANGES)) is not None:
+        _loaded[_CHANGES] = module
+
+
+def change_kernels() -> ModuleType | None:
+    """That module, if it has been loaded. No step should wait for numba, so this never loads it."""
+    return _loaded.get(_CHANGES)
+
+
 def load_all() -> None:
-    """Load both modules. The Makefile and the launchers call it, so that no rank compiles."""
-    load_kernels(_ROUNDS)  # first, since the default method needs only these
+    """Load all modules. The Makefile and the launchers call it, so that no rank compiles."""
+    load_change_kernels()  # first, since the default method needs only these
     kernels()
     note_compiled()
 

@@ -14,7 +14,7 @@ import numpy as np
 from thinwire.compress._lanes import LANES, add_lanes, fma, lowest_bit, prefetch
 
 __all__ = ["accumulate", "add_sum", "difference", "from_e3m0", "from_two_bits", "largest",
-           "nesterov", "reaching", "to_e3m0", "to_two_bits"]  # fmt: skip
+           "nesterov", "to_e3m0", "to_two_bits"]  # fmt: skip
 
 _MAGNITUDE = np.int32(0x7FFFFFFF)
 """All bits of a float32 but its sign. As integers, magnitudes are in the same order, NaN last."""
@@ -135,22 +135,6 @@ def add_sum(x, regions, index, value, scale):
                     total[at] = 0
             first, done = first + size, done + k
     return True
-
-
-@_compiled("int64(float32[::1], float32, int32[::1], float32[::1])")
-def reaching(x, limit, index, value):
-    """Write the entries whose magnitude isn't below the limit, and return their number. That is -1
-    if they don't fit. Every entry is written and only some are counted, since a branch would mostly
-    be mispredicted."""
-    found = np.uint64(0)
-    for start in range(0, x.size, 256):
-        count = min(256, x.size - start)
-        if np.int64(found) + count > index.size:
-            return -1
-        for i in range(np.uint64(start), np.uint64(start + count)):
-            index[found], value[found] = i, x[i]
-            found += np.uint64(not abs(x[i]) < limit)
-    return np.int64(found)
 
 
 @_compiled("void(float32[::1], int64, uint8[::1], float32[::1])")

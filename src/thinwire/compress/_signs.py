@@ -1,151 +1,138 @@
-"""The largest entries of a vector as signs with one common size, and their form on the wire.
+"""The largest entries of a vector as signs with one common size: the rule, and its torch form.
 
-Several vectors travel in two buffers::
+Signs are two bitmaps for each block, of the positive and of the negative entries. So no pass writes
+an index or a value. `_numba_changes.py` follows the same rule, and gives the same bits on a CPU.
 
-    int32   for each vector, the bits of its size as a float32, and the bytes of its indices' code
-    uint8   for each vector, that code (`indices.py`), and then one bit for each entry's sign
-
-Meta tensors give buffers of the expected size. Shape suffixes: K kept entries.
+Shape suffixes: B blocks, S the sample, K its largest entries.
 """
 
 from __future__ import annotations
 
+import functools
 import math
-from collections.abc import Sequence
 from typing import NamedTuple
 
-import numpy as np
 import torch
+import torch.nn.functional as F
 
-from thinwire._base.passes import coded_size
-from thinwire.compress._native import round_kernels
-from thinwire.compress.indices import decode_indices, encode_indices
-from thinwire.compress.topk import num_kept, select_top
-from thinwire.errors import NonFiniteError
+from thinwire.compress.few_bits import BLOCK
 
 OVERSHOOT = 1.5
 """The common size over the entries' mean size. An entry that is large mostly goes on growing, and
 the next round takes back what was too much. At 1.75, transformers ended higher again."""
 
-_SAMPLED_FROM = 1 << 17
-"""Elements from which a sample finds the threshold. Fewer are selected exactly."""
+SIGN_BYTES = 2 * BLOCK // 8
+"""Of a block: the bitmap of its positive entries, and then that of its negative ones."""
 
-_SAMPLE, _LEAST_STRIDE = 1 << 16, 15
+TINY = torch.finfo(torch.float32).tiny
+"""The least threshold. So a weight that hasn't moved is never sent."""
 
+_HITS = 1024
+"""A sample has at least so many entries above the threshold, so that their number is off by 3 %."""
 
-class Signs(NamedTuple):
-    """Entries in main memory. Those of `largest_signs` have rising indices and one size."""
+_TOLERANCE = 0.1
+"""The share of the wanted entries by which a sample may mislead."""
 
-    index_K: torch.Tensor
-    value_K: torch.Tensor
-
-
-def no_signs() -> Signs:
-    """Those of a vector of zeros."""
-    empty = torch.empty(0, dtype=torch.float32, device="cpu")
-    return Signs(empty.int(), empty)
+_SAFE_STRIDE = 11
+"""A shorter stride could keep to one column of a convolution's kernel, which is 3 to 7 wide."""
 
 
-def largest_on_device(x: torch.Tensor, density: float) -> Signs:
-    """Entries on the device, in any order and with zeros. A fixed number needs no wait."""
-    size_K, index_K = x.abs().topk(num_kept(density, len(x)), sorted=False)
-    least = (OVERSHOOT / 2 * size_K.sum() / size_K.count_nonzero().clamp(min=1)).clamp(min=1e-37)
-    is_kept_K = ~(size_K < least)
-    size = OVERSHOOT * (size_K * is_kept_K).sum() / is_kept_K.sum().clamp(min=1)
-    return Signs(index_K.int(), (size.copysign(x[index_K]) * is_kept_K).float())
+class Sample(NamedTuple):
+    """Every `stride`-th entry of a vector, of which the `num_top` largest give the threshold."""
+
+    stride: int
+    num_top: int
+
+    @staticmethod
+    def of(count: int, density: float, stride: int | None = None) -> Sample:
+        """For a vector of this length. A stride of 1 selects exactly."""
+        if stride is None:
+            stride = _prime_up_to(int(density * count) // _HITS)
+        return Sample(stride, max(int(density * -(-count // stride)), 1))
+
+    def has_misled(self, num_hits: int, num_kept: int) -> bool:
+        """Whether the whole vector has too many or too few entries above the sample's threshold,
+        which `num_hits` entries of the sample have reached."""
+        most = (1 + _TOLERANCE) * self.num_top
+        least = num_hits - _TOLERANCE * self.num_top
+        return self.stride > 1 and not least <= num_kept / self.stride <= most
 
 
-def signs_of_unsorted(index_K: torch.Tensor, value_K: torch.Tensor) -> Signs:
-    """Those of `largest_on_device`, once they are in main memory."""
-    kept = value_K.nonzero()[:, 0]
-    index_K, order = index_K[kept].sort()
-    return Signs(index_K, value_K[kept][order])
+@functools.cache
+def _prime_up_to(limit: int) -> int:
+    """An odd prime, or 1. Another stride would often keep to a few columns of a matrix."""
+    for number in range(limit, 2, -1):
+        if all(number % factor for factor in range(2, math.isqrt(number) + 1)):
+            return number
+    return 1
 
 
-def largest_signs(x: torch.Tensor, density: float) -> Signs:
-    """Of a vector in main memory.
+@functools.cache
+def _shifts_on(device: torch.device) -> torch.Tensor:
+    with torch.inference_mode(False):
+        return torch.arange(8, dtype=torch.uint8, device=device)
 
-    >>> largest_signs(torch.tensor([3.0, -1.0, -5.0, 0.0]), 0.5)
-    Signs(index_K=tensor([0, 2], dtype=torch.int32), value_K=tensor([ 6., -6.]))
+
+def to_signs(x: torch.Tensor, density: float) -> tuple[torch.Tensor, torch.Tensor]:
+    """The bitmaps and the size for each block of a vector, on its device and without a wait.
+
+    >>> bits, sizes = to_signs(torch.tensor([3.0, -1.0, -5.0, 0.0]), 0.5)
+    >>> total = torch.zeros(1, BLOCK)
+    >>> add_signs(total, bits, sizes)
+    >>> total[0, :4].tolist()
+    [6.0, 0.0, -6.0, 0.0]
     """
-    if not len(x):
-        return no_signs()
-    if (signs := _about_largest(x, density)) is not None:
-        return signs
-    try:
-        top = select_top(x, num_kept(density, len(x)))
-    except NonFiniteError:
-        # A training that has diverged does so on all ranks, as it would with dense rounds.
-        index_K = (~x.isfinite()).nonzero()[:1, 0]
-        return Signs(index_K.int(), torch.full_like(index_K, math.nan, dtype=torch.float32))
-    if x.is_meta:
-        return Signs(top.index, top.value)
-    return _signs_of(top.index.numpy(), top.value.float().numpy())
+    count = len(x)
+    values = x.float()
+    if count % BLOCK:
+        values = F.pad(values, (0, -count % BLOCK))
+    sizes = values.abs()
+    sample = Sample.of(count, density)
+    # A GPU can't be asked whether its sample has misled.
+    if not x.is_cpu and sample.stride < _SAFE_STRIDE:
+        sample = Sample.of(count, density, stride=1)
+    limits, top_K = _limits(sizes, count, sample)
+    is_kept = sizes.view(-1, 8) >= limits
+    if x.is_cpu and sample.has_misled(int((top_K >= limits[0]).sum()), int(is_kept.sum())):
+        limits, _ = _limits(sizes, count, Sample.of(count, density, stride=1))
+        is_kept = sizes.view(-1, 8) >= limits
+    # NaN and infinity survive a product with 0. A training that has diverged then does so on all
+    # ranks, as it would with dense rounds.
+    size = OVERSHOOT * _mean_of_nonzero(sizes.view(-1, 8).mul_(is_kept))
+    values = values.view(-1, BLOCK // 8, 8)
+    limits = limits.view(-1, BLOCK // 8, 1)
+    is_set = torch.stack([values >= limits, values <= -limits], dim=1).view(torch.uint8)
+    bits = is_set.bitwise_left_shift_(_shifts_on(x.device)).sum(dim=-1, dtype=torch.uint8)
+    return bits.view(-1, SIGN_BYTES), size.float().expand(len(bits)).contiguous()
 
 
-def _about_largest(x: torch.Tensor, density: float) -> Signs | None:
-    """In one compiled pass, by a sample's threshold. None if the sample has misled."""
-    if (native := round_kernels(x, _SAMPLED_FROM)) is None:
-        return None
-    # An odd stride doesn't keep to one column of a matrix.
-    sample = np.abs(x.numpy()[:: max(len(x) // _SAMPLE, _LEAST_STRIDE) | 1])
-    top = np.partition(sample, -(count := num_kept(density, len(sample))))[-count:]
-    limit = max(top[0], _least_of(top))
-    expected = np.count_nonzero(top >= limit) * len(x) // len(sample)
-    room = expected + expected // 4 + 256
-    index_K, value_K = np.empty(room, np.int32), np.empty(room, np.float32)
-    found = native.reaching(x.numpy(), limit, index_K, value_K)
-    if found < expected // 2:
-        return None
-    return _with_one_size(index_K[:found], value_K[:found])
+def _limits(sizes: torch.Tensor, count: int, sample: Sample) -> tuple[torch.Tensor, torch.Tensor]:
+    """A column with the threshold for every eight entries, and the sample's largest sizes."""
+    size_S = sizes[: count : sample.stride]
+    top_K = size_S.topk(sample.num_top, sorted=False).values
+    # Sending an entry that is less than half of the common size would enlarge its error. Most may
+    # be zero or nearly so, as in frozen layers and in the unused rows of an embedding.
+    least = (OVERSHOOT / 2 * _mean_of_nonzero(top_K)).float()
+    limit = torch.maximum(top_K.amin(), least).clamp(min=TINY)
+    # All sizes may be equal, as after Adam's first step. So the threshold rises to the next float
+    # behind the last tie that is wanted.
+    last = ((size_S == limit).cumsum(0) < (top_K == limit).sum()).sum()
+    is_behind = torch.arange(0, len(sizes), 8, device=sizes.device) > last * sample.stride
+    return (is_behind + limit.view(torch.int32)).view(torch.float32)[:, None], top_K
 
 
-def _least_of(size_K: np.ndarray) -> np.float32:
-    """Sending an entry that is less than half of the common size would enlarge its error. Most may
-    be zero or nearly so, as in frozen layers and in the unused rows of an embedding."""
-    mean = size_K.sum() / max(np.count_nonzero(size_K), 1)
-    return np.fmax(np.float32(OVERSHOOT / 2 * mean), np.finfo(np.float32).tiny)
+def _mean_of_nonzero(sizes: torch.Tensor) -> torch.Tensor:
+    """In float64 on a CPU, so that the order of the sum, which the kernels change, doesn't show."""
+    if sizes.is_cpu:
+        return sizes.sum(dtype=torch.float64) / sizes.count_nonzero().clamp(min=1)
+    return sizes.sum() / torch.linalg.vector_norm(sizes, 0).clamp(min=1)
 
 
-def _signs_of(index_K: np.ndarray, value_K: np.ndarray) -> Signs:
-    size_K = np.abs(value_K)
-    kept = np.flatnonzero(~(size_K < _least_of(size_K)))  # which keeps NaN
-    return _with_one_size(index_K[kept], value_K[kept])
-
-
-def _with_one_size(index_K: np.ndarray, value_K: np.ndarray) -> Signs:
-    if not len(index_K):
-        return no_signs()
-    signed_K = np.copysign(np.float32(OVERSHOOT * np.abs(value_K).mean()), value_K)
-    return Signs(torch.from_numpy(index_K), torch.from_numpy(signed_K))
-
-
-def pack_signs(vectors: Sequence[Signs], counts: Sequence[int]) -> tuple[torch.Tensor, ...]:
-    """The buffers of vectors that have at most so many elements."""
-    head = np.zeros((len(vectors), 2), np.int32)
-    if any(signs.index_K.is_meta for signs in vectors):
-        kept = [len(signs.index_K) for signs in vectors]
-        nbytes = sum(coded_size(k, n) + -(-k // 8) for k, n in zip(kept, counts, strict=True))
-        return torch.from_numpy(head.ravel()), torch.empty(nbytes, dtype=torch.uint8, device="meta")
-    body = []
-    for row, (index_K, value_K), count in zip(head, vectors, counts, strict=True):
-        code, values = encode_indices(index_K, count).numpy(), value_K.numpy()
-        row[:] = np.abs(values[:1]).view(np.int32).sum(), len(code)
-        body += [code, np.packbits(np.signbit(values))]
-    return torch.from_numpy(head.ravel()), torch.from_numpy(np.concatenate(body))
-
-
-def unpack_signs(buffers: Sequence[torch.Tensor], counts: Sequence[int]) -> list[Signs]:
-    """What `pack_signs` was given. Meta buffers give no entries."""
-    head, body = buffers
-    if body.is_meta:
-        return [no_signs() for _ in counts]
-    vectors = []
-    for (size, nbytes), count in zip(head.numpy().reshape(-1, 2), counts, strict=True):
-        index_K = decode_indices(body[:nbytes], count)
-        end = nbytes + -(-len(index_K) // 8)
-        is_negative_K = np.unpackbits(body[nbytes:end].numpy(), count=len(index_K))
-        both = np.array([1, -1], np.float32) * size.view(np.float32)
-        vectors.append(Signs(index_K, torch.from_numpy(both[is_negative_K])))
-        body = body[end:]
-    return vectors
+def add_signs(
+    total: torch.Tensor, bits: torch.Tensor, size_B: torch.Tensor, factor: int = 1
+) -> None:
+    """Add or, with a factor of -1, subtract what `to_signs` has coded. `total` has a row for each
+    block. The products are exact, so a device that fuses them with the sum gives the same bits."""
+    is_set = (bits[..., None] >> _shifts_on(bits.device)).bitwise_and_(1).view(-1, 2, BLOCK)
+    total.addcmul_(is_set[:, 0], size_B[:, None], value=factor)
+    total.addcmul_(is_set[:, 1], size_B[:, None], value=-factor)

@@ -26,6 +26,16 @@ known threshold 2."""
 ROUND_PASSES = {"none": (3, 5), "bf16": (3, 4), "fp16": (6, 5), "int8": (10, 5)}
 """Over the 4-byte vector, by form: rounding it to the nearest, and widening and adding it."""
 
+OFFER_PASSES = {"4 bits": 4, "signs": 3}
+"""Over the 4-byte vector, by form: coding its difference from another one."""
+
+MERGE_PASSES, TERM_PASSES = 3, 0.5
+"""Over the 4-byte vector: adding a sum to it and to a second one, and decoding each term."""
+
+PACK_PASSES, PACK_PASSES_OF_A_BIT = 1, 1.5
+"""Over the 4-byte vector whose signs are packed or unpacked: reading the bitmaps, and the code of
+one bit for each value. `benchmarks/overheads/continuous.py` measures these five."""
+
 _MOMENTUM_PASSES = 4
 """Over the 4-byte velocity: scale it, add the gradient."""
 
@@ -89,3 +99,18 @@ def widen_work(numel: int, form: str) -> Work:
 def factor_work(numel: int, rank: int) -> Work:
     """Error feedback on matrices of this many elements, and PowerSGD's step on them."""
     return Work(memory_bytes=float((3 + FACTOR_PASSES * rank) * _VALUE * numel), kind="factor")
+
+
+def offer_work(numel: int, form: str, num_terms: int) -> Work:
+    """Coding the difference of two vectors, less so many coded changes."""
+    return Work(memory_bytes=float((OFFER_PASSES[form] + TERM_PASSES * num_terms) * _VALUE * numel))
+
+
+def sum_work(numel: int, num_terms: int) -> Work:
+    """Adding so many coded changes to the common model and to the weights."""
+    return Work(memory_bytes=float((MERGE_PASSES + TERM_PASSES * num_terms) * _VALUE * numel))
+
+
+def pack_work(numel: int, nbytes: int) -> Work:
+    """Packing the signs of a vector into so many bytes, or unpacking them."""
+    return Work(memory_bytes=_VALUE * (PACK_PASSES * numel + PACK_PASSES_OF_A_BIT * 8.0 * nbytes))

@@ -2,42 +2,54 @@
 
     worker: code ──► task: Coded.on_host, coded_sum with Changes ──► worker: merge
 
-A change has all values in 4 bits, or only the signs of the largest. Each rank chooses that by
-itself, so one sum may have terms of both kinds. Nothing here makes the worker wait for a GPU.
-
-Shape suffixes: K kept entries.
+A change has all values in 4 bits, or only the signs of the largest; see `compress/changes.py`. Each
+rank chooses that by itself, so one sum may have terms of both kinds. Nothing here makes the worker
+wait for a GPU.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import NamedTuple, TypeAlias
 
 import numpy as np
 import torch
-import torch.nn.functional as F
 
-from thinwire.compress._signs import (
-    Signs,
-    largest_on_device,
-    largest_signs,
-    pack_signs,
-    signs_of_unsorted,
-    unpack_signs,
+from thinwire._base.thin_rounds import bits_of
+from thinwire.compress._native import load_change_kernels
+from thinwire.compress._sign_code import pack_signs, unpack_signs
+from thinwire.compress.changes import (
+    CODE_BYTES,
+    Blocks,
+    add_changes,
+    blocks_in,
+    check_blocks,
+    code_difference,
 )
-from thinwire.compress.cost import (
-    code_work,
-    dequantise_work,
-    quantise_work,
-    scatter_work,
-    selection_work,
-)
-from thinwire.compress.few_bits import BLOCK, from_e3m0, to_e3m0
-from thinwire.methods._coded_sums import Buffers, Codes
+from thinwire.compress.cost import offer_work, pack_work, sum_work
+from thinwire.compress.few_bits import BLOCK
+from thinwire.errors import InputError
+from thinwire.methods._coded_sums import Buffers
 from thinwire.wire.base import Comm
-from thinwire.wire.staging import HostCopy, copied_to, on_accelerator
+from thinwire.wire.staging import HostCopy
 
-Change: TypeAlias = Codes | Signs
+_ABSENT, _DENSE, _SIGNS, _JOINED_SIGNS = _KINDS = range(4)
+"""The kinds of change on the wire. Joined signs have a size for each block, since their parts come
+from several ranks. They only travel inside a host."""
+
+_SCALE_BYTES = 4
+
+
+class _Blank(NamedTuple):
+    """A change in a simulation without values. `nbytes` is what it would take on the wire."""
+
+    num_blocks: int
+    is_dense: bool
+    nbytes: int
+
+
+Change: TypeAlias = Blocks | _Blank
 
 Round: TypeAlias = list[Change | None]
 """A change for each fragment. It is None where a rank has nothing to send."""
@@ -46,19 +58,26 @@ Rests: TypeAlias = dict[tuple[int, int, int], torch.Tensor]
 """What a task's coded sums have left out, by the fragment, the part and the number of parts."""
 
 
+def prepare_changes(theta: torch.Tensor, least: int) -> None:
+    """Load the compiled kernels if the model has so many weights. Nothing else here loads them."""
+    if len(theta) >= least and not theta.is_meta:
+        load_change_kernels()
+
+
 class Coded:
     """A worker's own change. It stays on the device of θ, and a copy is on its way to the host."""
 
     def __init__(self, change: Change):
         self.change = change
-        self._copy = HostCopy(*change)
+        self._copy = None
+        if isinstance(change, Blocks) and isinstance(change.bits, torch.Tensor):
+            self._copy = HostCopy(*change)
 
     def on_host(self, comm: Comm) -> Change:
         """The change in main memory. Blocks, while the other programs of the thread go on."""
-        copies = self._copy.wait(comm)
-        if isinstance(self.change, Codes):
-            return Codes(*copies)
-        return signs_of_unsorted(*copies) if on_accelerator(self.change[0]) else Signs(*copies)
+        if self._copy is None:
+            return self.change
+        return Blocks(*(copy.numpy() for copy in self._copy.wait(comm)))
 
 
 def code(
@@ -73,10 +92,7 @@ def code(
         sent: the worker's earlier changes that `theta` still lacks.
         density: the share of the entries whose signs travel, or 0 for all in 4 bits.
     """
-    change = x - theta
-    for earlier in sent:
-        _add(comm, change, earlier.change, -1)
-    return Coded(_coded(comm, change, density))
+    return Coded(_coded(comm, x, theta, [earlier.change for earlier in sent], density))
 
 
 def merge(
@@ -89,41 +105,38 @@ def merge(
 ) -> torch.Tensor | float:
     """Add the terms to `theta`, with the same bits on all devices. Add them also to `x`, which
     loses its `own` change instead. Returns the product of `grad` and what `x` has got."""
-    change = torch.zeros_like(theta)
-    for term in terms:
-        if on_accelerator(theta):
-            term = type(term)(*(copied_to(values, theta.device) for values in term))
-        _add(comm, change, term)
-    theta.add_(change)
-    if x is None:
+    if not terms and own is None:
         return 0.0
-    if own is not None:
-        _add(comm, change, own.change, -1)
-    x.add_(change)
-    return 0.0 if grad is None else grad.to(change.dtype).dot(change)
+    comm.spend(sum_work(theta.numel(), len(terms) + (own is not None)))
+    if theta.is_meta:
+        return 0.0 if grad is None else theta.new_empty(())
+    own_blocks = None if own is None else _with_values([own.change])[0]
+    return add_changes(theta, _with_values(terms), x, own_blocks, grad)
 
 
 def scaled(change: Change, factor: float) -> Change:
     """The change with a rank's weight in the sum."""
-    return type(change)(change[0], change[1] * factor)
+    if isinstance(change, _Blank):
+        return change
+    with np.errstate(all="ignore"):  # a change that has diverged is no reason for a warning
+        return Blocks(change.bits, change.scale_B * np.float32(factor))
 
 
-def _coded(comm: Comm, x: torch.Tensor, density: float) -> Change:
-    if not density:
-        comm.spend(quantise_work(len(x)))
-        return Codes(*to_e3m0(x))
-    comm.spend(selection_work(len(x)))
-    return largest_on_device(x, density) if on_accelerator(x) else largest_signs(x, density)
+def _with_values(changes: Sequence[Change]) -> list[Blocks]:
+    return [change for change in changes if isinstance(change, Blocks)]
 
 
-def _add(comm: Comm, x: torch.Tensor, change: Change, factor: int = 1) -> None:
-    if isinstance(change, Codes):
-        comm.spend(dequantise_work(len(x)))
-        x.add_(from_e3m0(*change, len(x)), alpha=factor)
-        return
-    comm.spend(scatter_work(len(change.index_K)))
-    if not x.is_meta:  # a change has each place once, so even a GPU adds it in one way
-        x.index_add_(0, change.index_K, change.value_K.to(x.dtype), alpha=factor)
+def _coded(
+    comm: Comm, x: torch.Tensor, theta: torch.Tensor | None, sent: Sequence[Change], density: float
+) -> Change:
+    count = x.numel()
+    comm.spend(offer_work(count, "signs" if density else "4 bits", len(sent)))
+    if not x.is_meta:
+        return code_difference(x, theta, _with_values(sent), density)
+    num_blocks = blocks_in(count)
+    if density:
+        return _Blank(num_blocks, False, _SCALE_BYTES + math.ceil(bits_of(density) * count / 8))
+    return _Blank(num_blocks, True, num_blocks * (_SCALE_BYTES + CODE_BYTES))
 
 
 class Changes(NamedTuple):
@@ -143,51 +156,70 @@ class Changes(NamedTuple):
     device: str
 
     def pack(self, comm: Comm, x: Round) -> Buffers:
-        """The head has the size of each fragment's signs and their bytes, or 0 and minus its
-        number of values in 4 bits."""
-        head = np.zeros((len(x), 3), np.int32)
-        body = [torch.empty(0, dtype=torch.uint8, device=self.device)]
-        for row, change, count in zip(head, x, self.counts, strict=True):
-            if isinstance(change, Codes):
-                row[1:] = -len(change.scales), len(change.codes)
-                scales = change.scales.new_empty(len(change.scales)).copy_(change.scales)
-                body += [scales.view(torch.uint8), change.codes]
-            elif change is not None and len(change.index_K):
-                # In a simulation without values, what arrives has no entries to count.
-                comm.spend(code_work(2 * len(change.index_K)))
-                sizes, packed = pack_signs([change], [count])
-                row[:] = *sizes.tolist(), len(packed)
-                body.append(packed)
-        return torch.from_numpy(head.ravel()), torch.cat(body)
+        """The head has two int32 for each fragment: 4 · its blocks + its kind, and its bytes in the
+        body. Those are its scales in float32, and then its codes or the code of its signs."""
+        head: list[int] = []
+        body = [np.empty(0, np.uint8)]
+        for change in x:
+            if change is None:
+                head += _ABSENT, 0
+                continue
+            if isinstance(change, _Blank):
+                kind, nbytes = _DENSE if change.is_dense else _SIGNS, change.nbytes
+            else:
+                kind, scales, codes = _packed(change)
+                body += scales, codes
+                nbytes = len(scales) + len(codes)
+            head += len(_KINDS) * change.num_blocks + kind, nbytes
+            if kind != _DENSE:
+                comm.spend(pack_work(BLOCK * change.num_blocks, nbytes))
+        numbers = torch.from_numpy(np.array(head, np.int32))
+        if self.device == "meta":
+            return numbers, torch.empty(sum(head[1::2]), dtype=torch.uint8, device="meta")
+        return numbers, torch.from_numpy(np.concatenate(body))
 
     def unpack(self, comm: Comm, buffers: Buffers) -> Round:
+        """Raises an InputError if the buffers are no round of these fragments."""
         head, body = buffers
+        if (head.dtype, body.dtype, body.dim()) != (torch.int32, torch.uint8, 1):
+            raise _damaged("its buffers have other types")
+        numbers = head.tolist()
+        if head.shape != (2 * len(self.counts),) or sum(numbers[1::2]) != body.numel():
+            raise _damaged("its head doesn't fit its body")
+        data = None if body.is_meta else np.ascontiguousarray(body.numpy())
         changes: Round = []
-        for row, count in zip(head.view(-1, 3), self.counts, strict=True):
-            _, length, nbytes = row.tolist()
-            if length < 0:
-                scales, body = body[: -4 * length].clone().view(torch.float32), body[-4 * length :]
-                changes.append(Codes(body[:nbytes], scales))
-            elif nbytes:
-                changes += unpack_signs((row[:2], body[:nbytes]), [count])
-            else:
+        for count, form, nbytes in zip(self.counts, numbers[::2], numbers[1::2], strict=True):
+            num_blocks, kind = divmod(form, len(_KINDS))
+            if kind == _ABSENT and not nbytes:
                 changes.append(None)
-            body = body[nbytes:]
+                continue
+            if kind == _ABSENT or nbytes <= 0 or not 0 < num_blocks <= blocks_in(count):
+                raise _damaged(f"it has {num_blocks} blocks in {nbytes} bytes for {count} weights")
+            if kind != _DENSE:
+                comm.spend(pack_work(BLOCK * num_blocks, nbytes))
+            if data is None:
+                changes.append(_Blank(num_blocks, kind == _DENSE, nbytes))
+            else:
+                changes.append(_unpacked(kind, num_blocks, data[:nbytes]))
+                data = data[nbytes:]
         return changes
 
     def cut(self, x: Round, num_parts: int) -> list[Round]:
-        by_fragment = [_cut(change, num_parts) for change in x]
-        return [list(part) for part in zip(*by_fragment, strict=True)]
+        return [[_part(change, part, num_parts) for change in x] for part in range(num_parts)]
 
     def join(self, parts: Sequence[Round]) -> list[Round]:
-        """Each part of signs stays a term, since it has a size of its own."""
-        by_fragment = zip(self.counts, zip(*parts, strict=True), strict=True)
-        return [list(x) for x in zip(*(_join(*pair) for pair in by_fragment), strict=True)]
+        """A term for all parts in 4 bits, and one for all parts of signs."""
+        by_fragment = list(zip(self.counts, zip(*parts, strict=True), strict=True))
+        terms = [
+            [_joined(blocks_in(count), changes, is_dense) for count, changes in by_fragment]
+            for is_dense in (True, False)
+        ]
+        return [term for term in terms if any(term)] or terms[:1]
 
     def add_up(self, comm: Comm, terms: Sequence[Round], part: int, num_parts: int) -> Round:
         sums: Round = []
         for number, (count, *changes) in enumerate(zip(self.counts, *terms, strict=True)):
-            length = BLOCK * len(range(part, -(-count // BLOCK), num_parts))
+            length = BLOCK * len(range(part, blocks_in(count), num_parts))
             length = count if num_parts == 1 else length
             if not (length and any(changes)):
                 sums.append(None)
@@ -196,46 +228,58 @@ class Changes(NamedTuple):
                 zeros = torch.zeros(length, dtype=torch.float32, device=self.device)
                 self.rests[number, part, num_parts] = zeros
             total = self.rests[number, part, num_parts]
-            for change in filter(None, changes):
-                _add(comm, total, change)
-            sums.append(coded := _coded(comm, total, self.density))
-            _add(comm, total, coded, -1)
+            merge(comm, total, [*filter(None, changes)])
+            coded = _coded(comm, total, None, [], self.density)
+            merge(comm, total, [scaled(coded, -1)])
+            sums.append(coded)
         return sums
 
 
-def _cut(change: Change | None, num_parts: int) -> Sequence[Change | None]:
-    parts = range(num_parts)
-    if change is None:
-        return [None] * num_parts
-    if isinstance(change, Codes):
-        blocks = F.pad(change.codes, (0, -len(change.codes) % (BLOCK // 2))).view(-1, BLOCK // 2)
-        return [
-            Codes(blocks[part::num_parts].flatten(), change.scales[part::num_parts].clone())
-            if part < len(blocks)
-            else None
-            for part in parts
-        ]
-    if change.index_K.is_meta:
-        return [Signs(*(values[part::num_parts] for values in change)) for part in parts]
-    block_K, inside_K = np.divmod(change.index_K.numpy(), BLOCK)
-    block_K, part_K = np.divmod(block_K, num_parts)
-    place_K, value_K = block_K * BLOCK + inside_K, change.value_K.numpy()
-    chosen = (np.flatnonzero(part_K == part) for part in parts)
-    return [Signs(torch.from_numpy(place_K[at]), torch.from_numpy(value_K[at])) for at in chosen]
+def _packed(change: Blocks) -> tuple[int, np.ndarray, np.ndarray]:
+    scales = change.scale_B.tobytes()
+    if change.is_dense:
+        return _DENSE, np.frombuffer(scales, np.uint8), change.bits.ravel()
+    if scales == scales[:_SCALE_BYTES] * change.num_blocks:
+        return _SIGNS, np.frombuffer(scales, np.uint8, _SCALE_BYTES), pack_signs(change.bits)
+    return _JOINED_SIGNS, np.frombuffer(scales, np.uint8), pack_signs(change.bits)
 
 
-def _join(count: int, parts: Sequence[Change | None]) -> list[Change | None]:
-    """The first term has all parts in 4 bits, and each further one a part of signs."""
-    terms: list[Change | None] = [None] * (len(parts) + 1)
-    if dense := [(part, x) for part, x in enumerate(parts) if isinstance(x, Codes)]:
-        scales = dense[0][1].scales.new_zeros(-(-count // BLOCK))
-        blocks = dense[0][1].codes.new_zeros(len(scales), BLOCK // 2)
-        for part, codes in dense:
-            blocks[part :: len(parts)] = codes.codes.view(-1, BLOCK // 2)
-            scales[part :: len(parts)] = codes.scales
-        terms[0] = Codes(blocks.flatten()[: -(-count // 2)], scales)
-    for part, signs in enumerate(parts):
-        if isinstance(signs, Signs):
-            block_K, inside_K = signs.index_K // BLOCK, signs.index_K % BLOCK
-            terms[part + 1] = Signs((block_K * len(parts) + part) * BLOCK + inside_K, signs.value_K)
-    return terms
+def _unpacked(kind: int, num_blocks: int, data: np.ndarray) -> Blocks:
+    start = _SCALE_BYTES * (1 if kind == _SIGNS else num_blocks)
+    if len(data) <= start or (kind == _DENSE and len(data) - start != num_blocks * CODE_BYTES):
+        raise _damaged(f"it has {num_blocks} blocks in {len(data)} bytes")
+    scale_B = np.empty(num_blocks, np.float32)
+    scale_B[:] = data[:start].view(np.float32)
+    if kind == _DENSE:
+        return Blocks(data[start:].reshape(num_blocks, CODE_BYTES), scale_B)
+    return Blocks(unpack_signs(data[start:], num_blocks), scale_B)
+
+
+def _damaged(why: str) -> InputError:
+    return InputError(f"a round from another rank is damaged: {why}")
+
+
+def _part(change: Change | None, part: int, num_parts: int) -> Change | None:
+    if change is None or part >= change.num_blocks:
+        return None
+    if isinstance(change, Blocks):
+        return Blocks(change.bits[part::num_parts], change.scale_B[part::num_parts])
+    num_blocks = len(range(part, change.num_blocks, num_parts))
+    return _Blank(num_blocks, change.is_dense, -(-change.nbytes * num_blocks // change.num_blocks))
+
+
+def _joined(num_blocks: int, parts: Sequence[Change | None], is_dense: bool) -> Change | None:
+    """The parts of one kind, with zeros in the place of the others."""
+    chosen = {part: x for part, x in enumerate(parts) if x is not None and x.is_dense == is_dense}
+    if not chosen:
+        return None
+    if blanks := [x.nbytes for x in chosen.values() if isinstance(x, _Blank)]:
+        return _Blank(num_blocks, is_dense, sum(blanks))
+    changes = _with_values([*chosen.values()])
+    bits = np.zeros((num_blocks, changes[0].bits.shape[1]), np.uint8)
+    scale_B = np.zeros(num_blocks, np.float32)
+    for part, change in zip(chosen, changes, strict=True):
+        check_blocks(change, len(range(part, num_blocks, len(parts))))
+        bits[part :: len(parts)] = change.bits
+        scale_B[part :: len(parts)] = change.scale_B
+    return Blocks(bits, scale_B)
