@@ -33,8 +33,8 @@ from thinwire._base import clock
 from thinwire._base.flat import digest
 from thinwire._base.observing import explain, tell
 from thinwire._base.thin_rounds import AVERAGE_BITS, waiting_bits
-from thinwire.compress.few_bits import prepare_few_bits
 from thinwire.errors import DeadlineError, ThinwireError
+from thinwire.methods._coded_changes import prepare_changes
 from thinwire.methods._common_model import CommonModel, Offer, has_room, parts_of
 from thinwire.methods._edits import Edit, EditWatch
 from thinwire.methods._gap import Backward, Gap, Script, Wait
@@ -454,7 +454,7 @@ class Stream:
         # here, where their clocks stand still too, and not in a later step.
         with contextlib.nullcontext() if w.comm.simulated else clock.setting_up():
             # Also with a GPU, the task adds up its part of each sum in main memory.
-            prepare_few_bits(self._theta, _COMPILED_FROM)
+            prepare_changes(self._theta, _COMPILED_FROM)
             self._number = among_survivors(w.comm, lambda comm: self._agree(comm, parts, serial))
         if has_room(w.params, parts):
             self._theta = self._theta.to(w.params.device)
