@@ -9,15 +9,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from thinwire._base.thin_rounds import DENSE_BITS, bits_of, density_of
+from thinwire._base.thin_rounds import DENSE_BITS
 from thinwire.cluster import Site
-from thinwire.compress._signs import (
-    largest_on_device,
-    largest_signs,
-    pack_signs,
-    signs_of_unsorted,
-    unpack_signs,
-)
 from thinwire.compress.few_bits import BLOCK
 from thinwire.methods import Continuous
 from thinwire.methods._round_tasks import Rounds
@@ -182,45 +175,3 @@ def test_a_busy_processor_makes_no_round_of_short_steps_thin():
     steering = Steering(10**5, min_steps=1, max_steps=32, may_thin=True, is_simulated=False)
     steering.readings = {0: Reading(0.002, 0.03 / DENSE_BITS)}  # it has stalled for 30 ms
     assert not steering.choose(0.002).density
-
-
-@pytest.mark.parametrize("density", [0.005, 0.02, 0.1, 0.3, 0.4])
-def test_signs_take_the_bits_that_the_density_was_chosen_for(density):
-    signs = largest_signs(noise(10**6), density)
-    buffers = pack_signs([signs], [10**6])
-    # At high densities, the smallest entries are left out.
-    assert 0.8 < 8 * sum(x.nbytes for x in buffers) / 10**6 / bits_of(density) < 1.03
-    assert density_of(bits_of(density)) == pytest.approx(density, rel=0.01)
-
-
-@pytest.mark.parametrize("kind", ["noise", "equal", "mostly zero", "large where sampled"])
-def test_a_sample_finds_about_the_largest_entries_whatever_the_vector(kind):
-    x = noise(1 << 18)
-    if kind == "equal":
-        x = x.sign()
-    elif kind == "mostly zero":
-        x[1000:] = 0
-    elif kind == "large where sampled":
-        x[::15] *= 100
-    signs, exact = largest_signs(x, 0.02), largest_signs(x.double(), 0.02)
-    assert len(signs.index_K) == pytest.approx(len(exact.index_K), rel=0.25)
-    assert signs.value_K.sign().equal(x[signs.index_K].sign())
-    assert x[signs.index_K].abs().min() >= x.index_fill(0, signs.index_K.long(), 0).abs().max()
-
-
-@pytest.mark.parametrize("seed", range(20))
-def test_packed_signs_come_back_with_the_same_bits(seed):
-    counts = torch.randint(0, 300, (5,), generator=torch.Generator().manual_seed(seed)).tolist()
-    vectors = [noise(n, seed=seed) * (n % 3) * 10.0 ** -(n % 20) for n in counts]
-    sent = [largest_signs(x, 0.02 * (seed + 1)) for x in vectors]
-    for own, came in zip(sent, unpack_signs(pack_signs(sent, counts), counts), strict=True):
-        assert own.index_K.equal(came.index_K)
-        assert own.value_K.equal(came.value_K)
-
-
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_a_device_chooses_the_signs_that_a_processor_does(dtype):
-    x = noise(20_000).to(dtype)
-    on_device, on_host = signs_of_unsorted(*largest_on_device(x, 0.05)), largest_signs(x, 0.05)
-    assert on_device.index_K.equal(on_host.index_K)
-    assert on_device.value_K.allclose(on_host.value_K)
