@@ -8,6 +8,7 @@ round thinner and not longer: it then carries only the signs of the largest entr
 from __future__ import annotations
 
 import math
+from typing import NamedTuple
 
 DENSE_BITS = 4.125
 """For each weight in a dense round: four bits, and its share of a block's scale."""
@@ -27,6 +28,83 @@ _HIGHEST_DENSITY = 0.4
 
 _FILL = 0.85
 """The part of its steps that a round should take. One that is a little late misses a whole step."""
+
+_RETURN = 1.2
+"""Dense rounds return at so many times the bits at which they ended, lest the forms flicker."""
+
+_GROWTH = 2
+"""The most by which a round outgrows the last. A shaper lets a short burst pass at once."""
+
+_HEADERS = 320
+"""The bytes of a round's news and headers, for each other rank."""
+
+
+class RoundForm(NamedTuple):
+    """What a rank's round carries.
+
+    Attributes:
+        bits: for each weight.
+        density: the share of the weights whose signs travel, or 0 if all travel in 4 bits.
+        most_rounds: so many may be under way at once. More would only queue on the link.
+    """
+
+    bits: float = DENSE_BITS
+    density: float = 0.0
+    most_rounds: int = 2
+
+
+def choose_form(
+    *,
+    step: float,
+    latency: float,
+    bit_time: float,
+    headers: float,
+    min_steps: int,
+    max_steps: int,
+    least: float = 0.0,
+    may_thin: bool = True,
+    least_seconds: float = 0.0,
+    last: RoundForm | None = None,
+) -> RoundForm:
+    """The form of a round. Times are seconds.
+
+    Args:
+        step: from one step of the ranks to the next; 0 if unknown.
+        latency: that of a round without bytes.
+        bit_time: a round on the wire, for each bit that it carries of every weight; 0 if unknown.
+        headers: from `header_bits`.
+        min_steps: from one offer to the next.
+        max_steps: in which the link must carry an average.
+        least: the bits for each weight that it carries however long they take; see `waiting_bits`.
+        may_thin: whether a slow link gets signs.
+        least_seconds: the time that a round's bytes get at least.
+        last: the form of the round before, if there was one.
+    """
+    if not (step and bit_time):
+        return RoundForm(most_rounds=MOST_ROUNDS if latency > step else 2)
+    period = min_steps * step
+    seconds = max(wire_seconds(period, latency), least_seconds)
+    bits = seconds / bit_time - headers
+    if last is not None and last.density:
+        bits = min(bits, _GROWTH * last.bits) if last.bits < MOST_SIGN_BITS else bits / _RETURN
+    if bits < (thinnest := least_bits(min_steps, max_steps, headers)):
+        # Rounds get rarer then, and shouldn't be mostly headers. Two must fit into `max_steps`.
+        bits = max(thinnest, min(3 * headers, AVERAGE_BITS / 2))
+    bits = max(bits, least)
+    density = 0.0
+    if bits < SIGNS_BELOW and may_thin:
+        bits = min(bits, MOST_SIGN_BITS)
+        density = density_of(bits)
+    else:
+        bits = DENSE_BITS
+    # A further round hides the latency, and another the ranks' uneven steps.
+    further = (latency + step) / max((bits + headers) * bit_time, period)
+    return RoundForm(bits, density, min(int(1.2 + further), MOST_ROUNDS))
+
+
+def header_bits(numel: int, num_ranks: int) -> float:
+    """A round's news and headers, as bits for each of so many weights."""
+    return 8 * _HEADERS * (num_ranks - 1) / numel
 
 
 def wire_seconds(period: float, latency: float) -> float:
@@ -53,9 +131,9 @@ def waiting_bits(num_ranks: int, has_soared: bool = False) -> float:
     return DENSE_BITS if has_soared or num_ranks > 2 else AVERAGE_BITS
 
 
-def least_bits(min_steps: int, max_steps: int) -> float:
+def least_bits(min_steps: int, max_steps: int, headers: float) -> float:
     """Of a round. With fewer, the workers would wait as long, and code more often."""
-    return AVERAGE_BITS * min_steps / max_steps
+    return max(AVERAGE_BITS * min_steps / max_steps, headers / 2)
 
 
 def bits_of(density: float) -> float:

@@ -10,28 +10,11 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from thinwire._base.thin_rounds import (
-    DENSE_BITS,
-    MOST_ROUNDS,
-    MOST_SIGN_BITS,
-    SIGNS_BELOW,
-    density_of,
-    least_bits,
-    wire_seconds,
-)
+from thinwire._base.thin_rounds import DENSE_BITS, RoundForm, choose_form, header_bits
 from thinwire.methods._transfers import Transfer
 
 _REMEMBERED = 5
 """Measurements, of which the median counts. An evaluation or a stall changes only one or two."""
-
-_RETURN = 1.2
-"""Dense rounds return at so many times the bits at which they ended, lest the forms flicker."""
-
-_GROWTH = 2
-"""The most by which a round outgrows the last. A shaper lets a short burst pass at once."""
-
-_HEADERS = 320
-"""The bytes of a round's news and headers, for each other rank."""
 
 _LEAST_SECONDS, _JITTER = 0.04, 0.005
 """On the real wire, a round's bytes get at least the first, and each timing loses the second. A
@@ -51,20 +34,6 @@ class Reading(NamedTuple):
 
     step: float = 0.0
     bit_time: float = 0.0
-
-
-class RoundForm(NamedTuple):
-    """What a rank's round carries.
-
-    Attributes:
-        bits: for each weight.
-        density: the share of the weights whose signs travel, or 0 if all travel in 4 bits.
-        most_rounds: so many may be under way at once. More would only queue on the link.
-    """
-
-    bits: float = DENSE_BITS
-    density: float = 0.0
-    most_rounds: int = 2
 
 
 class Steering:
@@ -91,10 +60,10 @@ class Steering:
         self.latency = 0.0
         self._numel = max(numel, 1)
         self._min_steps = min_steps
+        self._max_steps = max_steps
         self._may_thin = may_thin
         self._least_seconds = 0.0 if is_simulated else _LEAST_SECONDS
         self._jitter = 0.0 if is_simulated else _JITTER
-        self._least_bits = least_bits(min_steps, max_steps)
         self._steps: deque[float] = deque(maxlen=_REMEMBERED)
         self._bit_times: deque[float] = deque(maxlen=_REMEMBERED)
 
@@ -146,28 +115,16 @@ class Steering:
             step: the seconds from one step of the ranks to the next.
             least_bits: for each weight, however long they take.
         """
-        last, bit_time = self.form, self._bit_time
-        if not (step and bit_time):
-            self.form = RoundForm(most_rounds=MOST_ROUNDS if self.latency > step else 2)
-            return self.form
-        period = self._min_steps * step
-        seconds = max(wire_seconds(period, self.latency), self._least_seconds)
-        headers = 8 * _HEADERS * (len(self.readings) - 1) / self._numel
-        bits = seconds / bit_time - headers
-        if last.density:
-            bits = min(bits, _GROWTH * last.bits) if last.bits < MOST_SIGN_BITS else bits / _RETURN
-        if bits < max(
-            self._least_bits, headers / 2
-        ):  # so rounds get rarer, and mustn't be all headers
-            bits = max(self._least_bits, 3 * headers)
-        bits = max(bits, least_bits)
-        density = 0.0
-        if bits < SIGNS_BELOW and self._may_thin:
-            bits = min(bits, MOST_SIGN_BITS)
-            density = density_of(bits)
-        else:
-            bits = DENSE_BITS
-        # A further round hides the latency, and another the ranks' uneven steps.
-        further = (self.latency + step) / max((bits + headers) * bit_time, period)
-        self.form = RoundForm(bits, density, min(int(1.2 + further), MOST_ROUNDS))
+        self.form = choose_form(
+            step=step,
+            latency=self.latency,
+            bit_time=self._bit_time,
+            headers=header_bits(self._numel, len(self.readings)),
+            min_steps=self._min_steps,
+            max_steps=self._max_steps,
+            least=least_bits,
+            may_thin=self._may_thin,
+            least_seconds=self._least_seconds,
+            last=self.form,
+        )
         return self.form

@@ -278,7 +278,7 @@ def _continuous(situation: Situation) -> Option:
     seconds = wire_seconds(MIN_STEPS * min(times), latency)
     most_steps = situation.max_round_steps
     if seconds < SIGNS_BELOW * bit_time:
-        least = least_bits(MIN_STEPS, situation.max_steps)
+        least = least_bits(MIN_STEPS, situation.max_steps, 0.0)
         bits = min(max(seconds / bit_time, least), MOST_SIGN_BITS)
         most_steps = min(most_steps, situation.max_steps * bits / AVERAGE_BITS)
         passes = _SIGN_PASSES + _PASSES_OF_A_BIT * bits
