@@ -14,7 +14,7 @@ STEP_TIME, STEPS = 0.5, 10_000
 MACHINES = (2, 4, 16)
 PARAMETERS = {"1B": 10**9, "100M": 10**8, "10M": 10**7, "1M": 10**6}
 LINKS = {"10 Mbit/s": 1.25e6, "100 Mbit/s": 1.25e7, "1 Gbit/s": 1.25e8, "10 Gbit/s": 1.25e9}
-COLOURS = {"alone": "#e4e4e4", "ssgd": "#a5cdf0", "continuous": "#c9ead9", "warned": "#fde3ad"}
+COLOURS = {"alone": "#e4e4e4", "ssgd": "#a5cdf0", "continuous": "#c9ead9"}
 WIDTH, HEIGHT = 960, 400
 LEFT, TOP, CELL_WIDTH, CELL_HEIGHT, GAP = 80, 92, 70, 62, 14
 
@@ -22,7 +22,7 @@ LEFT, TOP, CELL_WIDTH, CELL_HEIGHT, GAP = 80, 92, 70, 62, 14
 def chart() -> str:
     """The whole SVG, on white so that it can be read on a dark page."""
     title = "The method that auto takes, and its speed-up over one machine on the same samples"
-    given = f"{STEPS:,} steps of {STEP_TIME} s. Orange: the loss may end over 2 % above DDP's."
+    given = f"{STEPS:,} steps of {STEP_TIME} s, which don't wait for their rounds"
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" '
         'font-family="Helvetica, Arial, sans-serif" text-anchor="middle" fill="#1c1c1c">',
@@ -51,17 +51,14 @@ def _panel(left: int, machines: int) -> Iterator[str]:
             advice = advice_for(workload, cluster, steps=STEPS)
             speedup = max(STEP_TIME / advice.best.batch_time, 1)
             choice = "alone" if advice.one_machine else advice.best.method
-            warned = choice == "continuous" and advice.warning
-            colour = COLOURS["warned" if warned else choice]
+            colour = COLOURS[choice]
             y = TOP + row * CELL_HEIGHT
             yield (
                 f'<rect x="{x + 1}" y="{y + 1}" width="{CELL_WIDTH - 2}" '
                 f'height="{CELL_HEIGHT - 2}" rx="3" fill="{colour}"/>'
             )
-            yield _text(middle, y + 17, "1 machine" if choice == "alone" else choice, 11)
-            yield _text(middle, y + 37, f"{speedup:.1f}×", 17, "bold")
-            if warned:
-                yield _text(middle, y + 53, "higher loss?", 10)
+            yield _text(middle, y + 23, "1 machine" if choice == "alone" else choice, 11)
+            yield _text(middle, y + 44, f"{speedup:.1f}×", 17, "bold")
 
 
 def _text(x: float, y: float, text: str, size: int = 12, weight: str = "normal") -> str:

@@ -202,8 +202,9 @@ class TestTwoRanks:
         assert "% above DDP's" not in note
         assert (said + ranks[1]["slow"][2]).count(note) == 1
 
-    def test_a_very_slow_link_is_warned_of_with_the_choice(self, ranks):
-        assert "may end more than 2 % above DDP's" in ranks[0]["very slow"][2]
+    def test_a_very_slow_link_gets_the_same_method_and_no_guess_at_the_loss(self, ranks):
+        assert ranks[0]["very slow"][1] == ranks[0]["slow"][1]
+        assert "above DDP's" not in ranks[0]["very slow"][2]
 
     @pytest.mark.parametrize("link", ["fast", "slow"])
     def test_resuming_keeps_the_choice_on_another_link(self, ranks, link):

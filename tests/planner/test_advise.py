@@ -34,13 +34,24 @@ def test_the_line_to_paste_is_what_the_rule_chooses(switch, rate):
     assert found[found.choice].step_time == pytest.approx(best.step_time)
 
 
-def test_a_plan_warns_where_the_rule_does(switch):
-    found = plan(JOB, switch(1, 1, 1, 1, rate=5e5))
-    warning = advice_for(JOB, delivered(switch(1, 1, 1, 1, rate=5e5))).warning
-    assert (found.choice, found.chosen.loss_increase) == ("continuous", None)
-    assert found.chosen.far_from_ddp
-    assert found.warnings[0] == warning
-    assert "may end more than 2 % above DDP's loss" in found.verdict
+@pytest.mark.parametrize(
+    ("size", "latency", "words"),
+    [
+        (2, 0.01, "takes 230 ms, which is per sample 1.7× faster than one machine."),
+        (2, 0.6, "takes 820 ms, which is per sample 2.0× slower than one machine."),
+        (4, 0.2, "takes 630 ms, which is per sample 1.3× faster than one machine."),
+    ],
+)
+def test_a_plan_says_what_a_step_takes_if_it_must_wait(switch, size, latency, words):
+    cluster = switch(*[1] * size, rate=JOB.num_params * 0.516 / 0.02, latency=latency)
+    nodes = tuple(replace(node, memory_rate=1e18) for node in cluster.nodes)  # coding is free
+    found = plan(JOB, replace(cluster, nodes=nodes, measured_links=True))
+    (reason,) = (text for text in found.why if "waits for its own round" in text)
+    assert reason.endswith(words)
+
+
+def test_an_exact_plan_says_nothing_of_waiting_for_rounds(switch):
+    assert "round" not in " ".join(plan(JOB, switch(1, 1, rate=1e10)).why)
 
 
 def test_sparse_gradients_are_shown_and_not_advised():
@@ -50,9 +61,10 @@ def test_sparse_gradients_are_shown_and_not_advised():
     assert found.choice not in ("topk", "gtopk")
 
 
-def test_a_plan_states_the_aim_for_the_loss(switch):
-    found = plan(JOB, switch(1, 1, 1, 1))
-    assert (found.choice, found.chosen.far_from_ddp) == ("continuous", False)
+@pytest.mark.parametrize(("size", "rate"), [(4, 12.5e6), (4, 5e5), (8, 12.5e6)])
+def test_a_plan_states_the_aim_for_the_loss(switch, size, rate):
+    found = plan(JOB, switch(*[1] * size, rate=rate))
+    assert found.choice == "continuous"
     assert [found[name].loss_increase for name in ("continuous", "ddp", "topk")] == [2, 0, None]
     assert "aims at DDP's loss within 2 %" in found.verdict
 
@@ -138,7 +150,7 @@ def test_the_range_is_the_step_at_the_full_and_at_half_the_rate(switch, rate):
 
 
 @pytest.mark.parametrize("rate", [1e5, 3e5])  # the ranks wait; they do only at half the rate
-def test_the_range_of_continuous_counts_that_its_rounds_grow_first(switch, rate):
+def test_the_range_of_continuous_counts_that_its_rounds_get_thinner_first(switch, rate):
     job = replace(JOB, num_params=10_000_000)
     ends = [
         plan(job, replace(switch(1, 1, rate=r), measured_links=True))["continuous"].step_time

@@ -8,24 +8,22 @@ import pytest
 import torch
 from torch import nn
 
-from thinwire._base.thin_rounds import AVERAGE_BITS, DENSE_BITS
+from thinwire._base.thin_rounds import AVERAGE_BITS, DENSE_BITS, MOST_ROUNDS, WAITING_BITS
 from thinwire.cluster import Cluster, Node, Site
 from thinwire.methods import Auto, Continuous
 from thinwire.methods._fitting import Facts, fitted
-from thinwire.methods._fragments import parts_of
 from thinwire.planner import make_workload, plan, quick_cluster
 from thinwire.planner.advise import situation_of
 from thinwire.planner.kinds import mostly_embeddings, peak_rate, size_of_weights
 from thinwire.planner.rule import (
     AS_FAST,
     CODING_PASSES,
-    FRAGMENTS,
     MAX_STEPS,
     MIN_STEPS,
-    MOST_RANKS,
     VALUE_BYTES,
     Situation,
     advise,
+    while_waiting,
 )
 from thinwire.report import Note
 from thinwire.run.experiment import Job, resolve_auto, run_virtual
@@ -80,98 +78,71 @@ def test_ranks_wait_only_where_the_link_carries_no_average_within_the_bound():
     longest = MAX_STEPS * DENSE_BITS / AVERAGE_BITS
     assert advise(with_rounds_of(0.8 * longest)).best.step_time == pytest.approx(1)
     best = advise(with_rounds_of(3 * longest)).best
-    assert (best.average_steps, best.step_time) == pytest.approx((MAX_STEPS, 3))
+    assert best.bits == AVERAGE_BITS / MAX_STEPS
+    assert best.step_time == pytest.approx(3 * (1 + PAIR.headers / best.bits), rel=1e-3)
 
 
 @pytest.mark.parametrize("steps", [None, 5, 100, 10**5])
 def test_the_rule_counts_with_the_settings_of_the_bare_name(steps):
     method = fitted(Continuous, Facts(ranks=2, steps=steps or 0))
     assert replace(PAIR, steps=steps).max_steps == method.max_steps
-    assert (method.min_steps, method.fragments) == (MIN_STEPS, FRAGMENTS)
-
-
-@pytest.mark.parametrize("num_params", [10**4, 10**8, 10**9])
-def test_the_rule_counts_with_the_fragments_of_the_method(num_params):
-    fragments = parts_of(num_params, Continuous.fragments)
-    assert replace(PAIR, num_params=num_params).num_fragments == len(fragments)
+    assert method.min_steps == MIN_STEPS
 
 
 @pytest.mark.parametrize("round_time", [0.5, 4.0, 40.0])
 def test_a_slower_link_gets_thinner_rounds_and_no_longer_ones(round_time):
     best = advise(with_rounds_of(round_time, pass_time=1e-3)).best
     assert best.every == MIN_STEPS
-    assert 0.15 < best.codec / (CODING_PASSES * 1e-3 / MIN_STEPS) <= 1
-    assert best.sent == pytest.approx(best.bits / 8 * PAIR.num_params / MIN_STEPS, rel=0.01)
+    assert (best.codec == CODING_PASSES * 1e-3) == (best.bits == DENSE_BITS)
+    assert best.codec > 0
+    assert best.sent == pytest.approx((best.bits + PAIR.headers) / 8 * PAIR.num_params, rel=0.01)
     assert best.communication < 1
     assert (best.bits == DENSE_BITS) == (round_time < MIN_STEPS)
 
 
 @pytest.mark.parametrize(("machines", "latencies"), [(2, 1), (3, 2), (4, 2), (8, 2)])
-def test_a_fragment_takes_one_latency_between_two_hosts_and_two_among_more(machines, latencies):
+def test_a_round_takes_one_latency_between_two_hosts_and_two_among_more(machines, latencies):
     cluster, _ = quick_cluster(machines, 1e9, latency=0.1)
-    best = advise(situation_of(make_workload(params=100, step_time=0.1), cluster)).best
-    assert best.latency * best.every == pytest.approx(FRAGMENTS * latencies * 0.1)
+    situation = situation_of(make_workload(params=100, step_time=0.1), cluster)
+    assert while_waiting(situation).latency == pytest.approx(latencies * 0.1)
+
+
+def test_several_rounds_under_way_hide_a_latency_of_several_steps():
+    def best(one_way):
+        return advise(replace(PAIR, exchange=2 * one_way + 1, latency=2 * one_way)).best
+
+    assert (best(MOST_ROUNDS - 1).every, best(MOST_ROUNDS - 1).step_time) == (1, 1)
+    assert best(3 * MOST_ROUNDS).every == pytest.approx(3, rel=0.02)
+    assert best(3 * MOST_ROUNDS).step_time == 1
+    assert best(MAX_STEPS).step_time > 1.5
+
+
+def test_the_headers_alone_can_make_the_rounds_of_a_small_model_rarer():
+    small = replace(PAIR, num_params=1000, exchange=40.0)  # 100 bytes a step
+    assert advise(small).best.sent == pytest.approx(100, rel=0.01)
+    assert advise(small).best.every > 4
+
+
+def test_a_waiting_step_takes_the_slowest_machine_the_latency_and_an_average():
+    slow = replace(PAIR, step_times=(1.0, 3.0), exchange=321.0, latency=1.0)  # 10 s for a bit
+    assert while_waiting(slow).step_time == pytest.approx(3 + 0.5 + 10 * WAITING_BITS, rel=0.01)
 
 
 def test_direct_sends_are_held_up_by_an_uplink_that_a_ring_passes_once():
     cluster = two_hosts(2)
     sites = tuple(replace(site, host=False) for site in cluster.sites)
     job = make_workload(params=10**7, step_time=0.01)
-    best = advise(situation_of(job, replace(cluster, sites=sites))).best
+    situation = situation_of(job, replace(cluster, sites=sites))
     # Two machines send a quarter of the model to each of two others, twice, at 1 MB/s.
-    dense_round = best.communication * best.every * DENSE_BITS / best.bits
+    dense_round = situation.bit_time * DENSE_BITS
     assert dense_round == pytest.approx(2 * 10 * VALUE_BYTES, rel=0.01)
 
 
-@pytest.mark.parametrize(
-    ("within", "beyond", "cause"),
-    [
-        (
-            replace(PAIR, step_times=(1.0,) * MOST_RANKS),
-            replace(PAIR, step_times=(1.0,) * (MOST_RANKS + 1)),
-            f"more than {MOST_RANKS} ranks",
-        ),
-        (with_rounds_of(38), with_rounds_of(40), "one average in 12 steps"),
-        (with_rounds_of(50, rate=1e-3), with_rounds_of(50), "one average in 15 steps"),
-        (with_rounds_of(21, rate=0.08), with_rounds_of(23, rate=0.08), "one average in 7 steps"),
-        (
-            with_rounds_of(1, step_times=(1.0,) * 2, rate=0.07),
-            with_rounds_of(1, step_times=(1.0,) * 4, rate=0.07),
-            "so high a learning rate on 4 ranks",
-        ),
-        (
-            replace(PAIR, step_times=(1.0,) * 4, exchange=5.0, rate=0.3, embeddings=True),
-            replace(PAIR, step_times=(1.0,) * 4, exchange=5.0, rate=0.3),
-            "so high a learning rate on 4 ranks",
-        ),
-        (
-            with_rounds_of(2, rate=0.11),
-            with_rounds_of(2, rate=0.13),
-            "so high a learning rate on 2 ranks",
-        ),
-    ],
-)
-def test_a_higher_loss_is_announced_with_its_cause_and_what_to_do(within, beyond, cause):
-    assert "loss" not in advise(within).announcement
-    advice = advise(beyond)
-    assert cause in advice.warning
-    assert advice.warning.endswith('take exact gradients with method="ssgd".')
-    assert advice.warning in advice.announcement
-
-
-def test_exact_gradients_and_an_unknown_length_get_no_warning():
-    assert not advise(replace(PAIR, step_times=(1.0,) * 16, exchange=0.01, steps=3)).warning
-    assert not advise(replace(PAIR, steps=None)).warning
-
-
-def test_the_brief_choice_fits_two_rows_and_its_warnings_are_lines_of_their_own():
-    advice = advise(
-        replace(PAIR, step_times=(12.3, 1.23), exchange=123.0, rate=0.3, by_speed=False)
-    )
-    choice, warning, fewer = advice.briefly("auto chose", ["desktop", "laptop"], 1.25e6)
+def test_the_brief_choice_fits_two_rows_and_its_warning_is_a_line_of_its_own():
+    advice = advise(replace(PAIR, step_times=(12.3, 1.23), exchange=123.0, by_speed=False))
+    choice, fewer = advice.briefly("auto chose", ["desktop", "laptop"], 1.25e6)
     assert choice.startswith("auto chose local steps")
     assert (len(choice) < 180, "method" in choice, "10 Mbit/s" in choice) == (True, False, True)
-    assert warning[1:] == advice.warning[1:]
     assert fewer.endswith("try laptop alone.")
 
 
@@ -212,7 +183,7 @@ def test_an_exchange_costs_by_hosts_and_not_by_ranks():
     one, three = (plan(job, two_hosts(ranks)) for ranks in (1, 3))
     assert three["ddp"].communication == pytest.approx(one["ddp"].communication, rel=0.01)
     one, three = (advise(situation_of(job, two_hosts(ranks))).best for ranks in (1, 3))
-    assert three.average_steps == pytest.approx(one.average_steps, rel=0.01)
+    assert three.bits == pytest.approx(one.bits, rel=0.01)
 
 
 def test_the_kind_of_a_training_is_read_from_its_model_and_optimizer():

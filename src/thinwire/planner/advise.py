@@ -11,7 +11,6 @@ from dataclasses import replace
 from itertools import permutations
 from typing import Any, TypeAlias
 
-from thinwire._base.thin_rounds import DENSE_BITS
 from thinwire.cluster import Cluster
 from thinwire.planner.explain import explained
 from thinwire.planner.machines import WORTH, delivered, left_out, links_measured, subsets
@@ -40,14 +39,15 @@ def situation_of(workload: Workload, cluster: Cluster) -> Situation:
     """What the rule needs to know, at the cluster's stated rates."""
     wire = Wire(cluster)
     updates = update_times(workload, cluster)
+    exchange = wire.all_reduce(workload.nbytes)
     return Situation(
         step_times=tuple(map(sum, zip(compute_times(workload, cluster), updates, strict=True))),
         num_params=workload.num_params,
         value_bytes=workload.storage.value_bytes,
-        exchange=wire.all_reduce(workload.nbytes).seconds,
+        exchange=exchange.seconds,
         latency=wire.all_reduce(4).seconds,
+        transfer=exchange.transfer,  # a large all-reduce has more hops than a small one
         steps=workload.steps,
-        adapters=workload.storage.frozen_params > workload.num_params,
         pass_time=max(memory_time(node, read=4 * workload.num_params) for node in cluster.nodes),
         detour=_detour(cluster, workload.nbytes),
         hosts=cluster.hosts(),
@@ -116,14 +116,15 @@ def plan(
     times, able = job.step_times, able_nodes(job, cluster.nodes)
     fastest = min(able or range(cluster.size), key=lambda i: times[i])
     alone = formula("alone", *_part(job, real, [fastest]), settings)
-    rows, picks = [replace(alone, nodes=(fastest,), extra=1.0, loss_increase=0.0)], {}
+    rows, picks = [replace(alone, nodes=(fastest,), extra=1.0, loss_increase=0.0)], []
+    situations: dict[tuple[int, ...], Situation] = {}
     if cluster.size > 1:
         for nodes in [(), *subsets(cluster, times, able_nodes(job, cluster.nodes, "ssgd"))]:
-            found, pick, advice = _rows_on(job, real, nodes, settings, methods)
+            found, pick, situations[nodes] = _rows_on(job, real, nodes, settings, methods)
             rows += found
-            picks[pick] = advice
+            picks.append(pick)
     rows = [_with_memory(row, job, cluster) for row in rows]
-    advised, skipped = _advised(rows, list(picks)), {}
+    advised, skipped = _advised(rows, picks), {}
     if refine is not None:
         rows, skipped = refine(rows, settings, advised)
         rows = [_with_memory(row, job, cluster) for row in rows]
@@ -145,7 +146,7 @@ def plan(
         skipped=skipped,
         measured_links=links_measured(cluster),
     )
-    return explained(found, real, picks.get(found.best or ""))
+    return explained(found, real, situations.get(chosen.nodes) if chosen else None)
 
 
 def _part(job: Workload, cluster: Cluster, nodes: Sequence[int]) -> tuple[Workload, Cluster]:
@@ -161,8 +162,9 @@ def _rows_on(
     nodes: tuple[int, ...],
     settings: Settings,
     methods: Sequence[str] | None,
-) -> tuple[list[Prediction], str, Advice]:
-    """All rows of the whole cluster, or the rule's best for some `nodes`; and that one's label."""
+) -> tuple[list[Prediction], str, Situation]:
+    """All rows of the whole cluster, or the rule's best for some `nodes`; that one's label; and
+    what the rule was asked."""
     gone = left_out(cluster, nodes) if nodes else ""
     job, cluster = _part(job, cluster, nodes) if nodes else (job, cluster)
     advice = advice_for(
@@ -175,7 +177,7 @@ def _rows_on(
     best = _option_row(advice, job, ddp)
     if nodes:
         label = f"{best.label} without {gone}"
-        return [replace(best, label=label, nodes=nodes, without=gone)], label, advice
+        return [replace(best, label=label, nodes=nodes, without=gone)], label, advice.situation
     rows = [ddp, *(formula(name, job, cluster, settings) for name in METHODS[2:]), best]
     if advice.other and not best.lossy:
         rows.append(_option_row(replace(advice, best=advice.other), job, ddp))
@@ -184,22 +186,18 @@ def _rows_on(
         rows.append(
             replace(uneven, label="ddp with batches by speed", extra=1.0, loss_increase=0.0)
         )
-    return rows, best.label, advice
+    return rows, best.label, advice.situation
 
 
 def _option_row(advice: Advice, job: Workload, ddp: Prediction) -> Prediction:
     """The rule's own figures for its best option, as a row."""
     option = advice.best
     settings = dict(option.settings)
-    cover = 0.0
     loss_increase = 0.0
     if option.method == "continuous":
         if not advice.situation.by_speed:
             settings["pace"] = "equal"
-        situation = advice.situation
-        most_steps = situation.max_round_steps if option.bits == DENSE_BITS else situation.max_steps
-        cover = option.compute * most_steps / option.average_steps
-        loss_increase = None if advice.warning else TOLERANCE
+        loss_increase = TOLERANCE
     transfer = option.communication - option.latency
     update = option.compute * ddp.update / (ddp.compute + ddp.update)
     return make_row(
@@ -213,11 +211,9 @@ def _option_row(advice: Advice, job: Workload, ddp: Prediction) -> Prediction:
         cost=Cost(option.latency, transfer, option.sent * len(job.step_times)),
         exposed=option.waiting,
         period=round(option.every),
-        cover=cover,
+        cover=option.cover,
         extra=1.0,
         loss_increase=loss_increase,
-        extrapolated=bool(advice.warning),
-        far_from_ddp=bool(advice.warning),
     )
 
 
@@ -234,16 +230,12 @@ def _with_memory(row: Prediction, job: Workload, cluster: Cluster) -> Prediction
 
 def _advised(rows: Sequence[Prediction], picks: Sequence[str]) -> str:
     """The label of the rule's pick on all machines, unless fewer do clearly better, or about as
-    well with a safer method. One machine is the safest."""
+    well with an exact method. One machine is the safest."""
     alone = rows[0]
     able = [alone, *(row for row in rows if row.label in picks and row.fits)]
     most = max(row.samples_per_second for row in able)
     near = [row for row in able if row.samples_per_second * WORTH >= most]
-    return min(near, key=lambda row: (row.lossy, row.far_from_ddp)).label
-
-
-def _advisable(row: Prediction, advised: str) -> bool:
-    return bool(row.extra) and (row.label == advised or not row.far_from_ddp)
+    return min(near, key=lambda row: row.lossy).label
 
 
 def _chosen(rows: Sequence[Prediction], advised: str, aim: Objective) -> Prediction | None:
@@ -253,7 +245,7 @@ def _chosen(rows: Sequence[Prediction], advised: str, aim: Objective) -> Predict
         for row in rows
         if row.fits
         and row.split == "equal"
-        and (_advisable(row, advised) or (row.named and not row.longer_period))
+        and (row.extra or (row.named and not row.longer_period))
     ]
     in_time = [row for row in able if not aim.late(row)]
     if not in_time:

@@ -14,7 +14,7 @@ from thinwire.planner.memory import able_nodes, memory_by_node, shortage, state_
 from thinwire.planner.predict import Prediction
 from thinwire.planner.result import TARGETS, Plan, Proposal
 from thinwire.planner.rounds import Wire
-from thinwire.planner.rule import TOLERANCE, Advice
+from thinwire.planner.rule import TOLERANCE, Situation, while_waiting
 from thinwire.planner.splitting import advise_split
 from thinwire.planner.workload import compute_times
 from thinwire.report.words import sooner_words
@@ -31,8 +31,8 @@ _OFF = 1.25
 """A factor between two times that is worth a sentence."""
 
 
-def explained(plan: Plan, cluster: Cluster, advice: Advice | None) -> Plan:
-    """The plan with its sentences; `advice` is the rule's, if the plan follows it."""
+def explained(plan: Plan, cluster: Cluster, situation: Situation | None) -> Plan:
+    """The plan with its sentences; `situation` is that of the advised machines, if several."""
     job, row = plan.workload, plan.chosen
     plan = replace(plan, assumptions=(*plan.assumptions, *_assumptions(plan, cluster)))
     if row is None:
@@ -46,13 +46,16 @@ def explained(plan: Plan, cluster: Cluster, advice: Advice | None) -> Plan:
             return replace(plan, verdict=verdict, why=(*split.why, *why), split=split)
         return replace(plan, verdict=verdict, why=why)
     verdict = _with_deadline(_verdict(plan, row, cluster), plan, row)
-    of_loss = [advice.warning] if advice and advice.warning else []
     return replace(
         plan,
         verdict=verdict,
-        why=(*_why(plan, row), _memory(plan, row, cluster)),
+        why=(
+            *_why(plan, row),
+            *_cost_of_waiting(plan, row, situation),
+            _memory(plan, row, cluster),
+        ),
         proposal=_proposal(plan, row, verdict),
-        warnings=(*of_loss, *_warnings(plan, row, cluster), *_cheaper_alone(plan, row, cluster)),
+        warnings=(*_warnings(plan, row, cluster), *_cheaper_alone(plan, row, cluster)),
         how_exact=tuple(_how_exact(plan, row, cluster)),
     )
 
@@ -68,9 +71,7 @@ def _verdict(plan: Plan, row: Prediction, cluster: Cluster) -> str:
     do = f"Leave {row.without} out and use" if row.without else "Use"
     what = f"one machine ({plan.fastest})" if row.method == "alone" else row.short
     text = f"{do} {what}{aim}" + (f": per sample {' and '.join(versus)}." if versus else ".")
-    if row.far_from_ddp:
-        text += f" It changes the updates, and may end more than {TOLERANCE:g} % above DDP's loss."
-    elif row.lossy and row.extra:
+    if row.lossy and row.extra:
         text += f" It changes the updates, and aims at DDP's loss within {TOLERANCE:g} %."
     elif row.lossy:
         text += " It changes the updates, so it may need more samples."
@@ -120,6 +121,21 @@ def _why(plan: Plan, row: Prediction) -> Iterator[str]:
             f"What {row.label} costs in loss is not known for this training. `--pilot` tests it "
             "briefly, `thinwire compare` in full."
         )
+
+
+def _cost_of_waiting(plan: Plan, row: Prediction, situation: Situation | None) -> Iterator[str]:
+    """Only the run can measure whether its steps must wait."""
+    if row.method != "continuous" or not row.extra or situation is None:
+        return
+    waiting, alone = while_waiting(situation), plan.predictions[0]
+    text = (
+        "If the ranks' weights drift so far apart that the loss suffers, each step waits for its "
+        f"own round and takes {format_time(waiting.step_time)}"
+    )
+    if alone.fits:
+        speedup = alone.step_time / waiting.batch_time
+        text += f", which is per sample {faster_text(speedup, 'one machine')}"
+    yield f"{text}."
 
 
 def _memory(plan: Plan, row: Prediction, cluster: Cluster) -> str:

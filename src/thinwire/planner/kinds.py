@@ -45,12 +45,7 @@ class Kind(NamedTuple):
 
     def fields(self, steps: int | None) -> dict[str, Any]:
         """Those of a `Situation`, for so many steps of each machine; None if they are unknown."""
-        return {
-            "steps": steps,
-            "adapters": self.adapters,
-            "embeddings": self.embeddings,
-            "rate": self.rate,
-        }
+        return {"steps": steps, "embeddings": self.embeddings, "rate": self.rate}
 
 
 def kind_of(

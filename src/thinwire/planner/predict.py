@@ -97,11 +97,8 @@ class Prediction:
         split: "equal" batches, or the same sum "by_speed".
         extra: the samples that it is counted with, over one machine's: 1 for exact rows and the
             rule's, which are compared on the same samples; None for the others.
-        extrapolated: whether the training lies beyond the limits within which the rule expects
-            DDP's loss from those samples.
         loss_increase: the most percent by which its final loss is expected above DDP's: 0 for an
-            exact row, and the rule's aim for `continuous`; None if it is unknown or the rule warns.
-        far_from_ddp: whether the rule warns that it may be more than 2.
+            exact row, and the rule's aim for `continuous`; None if it is unknown.
         named: the user asked for it.
         longer_period: than the user asked for.
         memory: peak bytes on the fullest device.
@@ -143,9 +140,7 @@ class Prediction:
     without: str = ""
     split: Literal["equal", "by_speed"] = "equal"
     extra: float | None = None
-    extrapolated: bool = False
     loss_increase: float | None = None
-    far_from_ddp: bool = False
     named: bool = False
     longer_period: bool = False
     memory: float = 0.0
@@ -199,8 +194,8 @@ class Prediction:
         """The step if machines or links were so many times slower."""
         spare = max(0.0, self.cover - self.communication) + (machines - 1) * self.cover
         exposed = max(0.0, self.exposed + (links - 1) * self.transfer - spare)
-        steps = self.compute + self.update
-        if self.cover > steps > 0:  # rounds grow longer first, so more steps share the wait
+        steps = self.compute + self.overhead + self.update
+        if self.cover > steps > 0:  # rounds get thinner first, which shrinks the wait too
             exposed *= steps / self.cover
         return machines * (self.step_time - self.exposed) + exposed
 

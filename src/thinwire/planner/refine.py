@@ -60,8 +60,7 @@ class Simulation:
                 continue
             if row:
                 keys = "method", "label", "algorithm", "cover", "nodes", "without", "split", "extra"
-                of_loss = "extrapolated", "loss_increase", "far_from_ddp"
-                kept = {key: getattr(row, key) for key in (*keys, *of_loss)}
+                kept = {key: getattr(row, key) for key in (*keys, "loss_increase")}
                 new = replace(new, closed_form_step_time=row.step_time, **kept)
             found[label] = replace(new, named=named, longer_period=look.longer)
         return list(found.values()), skipped

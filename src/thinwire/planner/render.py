@@ -14,7 +14,6 @@ from thinwire.planner.explain import money, percent, ratio_text, whole_time
 from thinwire.planner.pilot import Pilot
 from thinwire.planner.predict import Prediction
 from thinwire.planner.result import Plan
-from thinwire.planner.rule import TOLERANCE
 from thinwire.planner.scale import Scaled
 from thinwire.report.table import Table
 from thinwire.report.words import energy_words, size_words
@@ -66,8 +65,6 @@ def _columns(plan: Plan) -> dict[str, Callable[[Prediction], str]]:
 
 
 def _loss(row: Prediction) -> str:
-    if row.far_from_ddp:
-        return f">{TOLERANCE:g}%?"
     return "?" if row.loss_increase is None else f"<{row.loss_increase:g}%"
 
 

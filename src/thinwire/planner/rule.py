@@ -3,7 +3,8 @@
     exact gradients cost little time  ->  ssgd
     otherwise                         ->  continuous
 
-`continuous` aims at DDP's loss within `TOLERANCE`, and `Advice.warning` says when more is expected.
+`continuous` aims at DDP's loss within `TOLERANCE`. Only the run can tell whether its steps must
+wait for their rounds to that end, so the rule counts with steps that don't.
 This file doesn't import torch, so that a plan is printed at once.
 """
 
@@ -20,10 +21,10 @@ from thinwire._base.advice import method_words
 from thinwire._base.thin_rounds import (
     AVERAGE_BITS,
     DENSE_BITS,
-    MOST_SIGN_BITS,
-    SIGNS_BELOW,
+    RoundForm,
+    choose_form,
+    header_bits,
     least_bits,
-    wire_seconds,
 )
 from thinwire.units import format_rate, format_time
 
@@ -35,19 +36,13 @@ TOLERANCE = 2.0
 
 # The defaults of `methods.Continuous`, which can't be imported without torch.
 MIN_STEPS = 1
-"""At most one round begins in so many steps, so that a fast link doesn't waste time on coding."""
+"""At most one round begins in so many steps."""
 
 MAX_STEPS = 32
 """A rank waits when it has taken so many steps without an average. See `Situation.max_steps`."""
 
 FEWEST_ROUNDS = 10
 """A short training gets so low a `max_steps` that it has this many averages."""
-
-FRAGMENTS = 4
-"""A round averages the model in at least so many fragments, one after the other."""
-
-LARGEST_FRAGMENT = 1 << 23
-"""The most values in a fragment. A large model has more fragments."""
 
 # What a round of `continuous` costs.
 VALUE_BYTES = round(DENSE_BITS / 8, 3)
@@ -63,23 +58,6 @@ STATE_BYTES = 12
 """In main memory, for each parameter: the common model in float32, and the fragments on their way.
 See benchmarks/overheads/continuous.py."""
 
-# Beyond any of these limits, `continuous` may end more than `TOLERANCE` above DDP's loss.
-MOST_RANKS = 4
-MOST_DRIFT = 0.5
-"""For the other ranks' steps in an average, times `Situation.rate`. In the trainings of
-benchmarks/choosing/advice.py, small transformers pass the tolerance at about 0.55."""
-
-HIGHEST_RATE = 0.12
-"""Of `Situation.rate`. Above a tenth, the bare name no longer dares to lengthen Adam's local steps
-as much as they need, and a short training then falls behind DDP's."""
-
-MOST_RATES = 0.16
-"""For the sum of the other ranks' `Situation.rate`. Even the shortest rounds come a step late, and
-a transformer that trains from scratch feels that."""
-
-_USUAL_RATE = 0.045
-"""Stands for a rate that says little. Four ranks may then take nearly four steps for an average."""
-
 _LITTLE = 1.2
 """A speed-up over one machine that is within the error of its estimate."""
 
@@ -93,9 +71,9 @@ class Situation:
         num_params: trained parameters.
         exchange: one all-reduce of them, with its latency.
         latency: an all-reduce of a few bytes.
+        transfer: the part of `exchange` that the links' rates decide; None: all but `latency`.
         value_bytes: the size of a parameter.
         steps: of each machine in the whole training; None if unknown.
-        adapters: whether most of the model is frozen.
         embeddings: whether nearly all parameters are rows of which a batch uses few.
         by_speed: whether the loop lets faster machines take more steps.
         pass_time: in which the slowest machine reads 4 bytes for each parameter.
@@ -110,9 +88,9 @@ class Situation:
     num_params: int
     exchange: float
     latency: float = 0.0
+    transfer: float | None = None
     value_bytes: float = 4
     steps: int | None = None
-    adapters: bool = False
     embeddings: bool = False
     by_speed: bool = True
     pass_time: float = 0.0
@@ -123,20 +101,24 @@ class Situation:
     batch_factors: tuple[float, ...] = ()
 
     @property
-    def transfer_time(self) -> float:
-        """The time that the bytes of a round of `continuous` take between the hosts."""
-        between_hosts = max(self.exchange - self.latency - self.inside, 0.0)
-        return between_hosts * self.detour * VALUE_BYTES / self.value_bytes
+    def bit_time(self) -> float:
+        """A round of `continuous` between the hosts, for each bit that it has of every weight."""
+        transfer = self.exchange - self.latency if self.transfer is None else self.transfer
+        between_hosts = max(transfer - self.inside, 0.0)
+        return between_hosts * self.detour / (8 * self.value_bytes)
 
     @property
-    def telling_rate(self) -> float:
-        """`rate`, or 0 where it says little: adapters and embeddings bear high rates."""
-        return 0.0 if self.adapters or self.embeddings else self.rate
+    def round_latency(self) -> float:
+        """The time of such a round without bytes."""
+        # A small all-reduce goes up and down a tree. A round is scattered and gathered by direct
+        # sends, and two hosts simply swap it.
+        one_way = self.latency / (2 * math.floor(math.log2(self.num_hosts)))
+        return one_way * (1 if self.num_hosts == 2 else 2)
 
     @property
-    def longest_round(self) -> float:
-        """The most `Option.average_steps` with which the loss should end near DDP's."""
-        return MOST_DRIFT / (max(len(self.step_times) - 1, 1) * (self.telling_rate or _USUAL_RATE))
+    def headers(self) -> float:
+        """See `header_bits`."""
+        return header_bits(max(self.num_params, 1), len(self.step_times))
 
     @property
     def num_hosts(self) -> int:
@@ -150,17 +132,6 @@ class Situation:
         if not self.steps:
             return MAX_STEPS
         return min(max(self.steps // FEWEST_ROUNDS, 4), MAX_STEPS)
-
-    @property
-    def num_fragments(self) -> int:
-        """The fragments in which `continuous` sends the model."""
-        return max(FRAGMENTS, math.ceil(self.num_params / LARGEST_FRAGMENT))
-
-    @property
-    def max_round_steps(self) -> float:
-        """The most steps in a round. A step that just misses a fragment waits for a whole round,
-        and then for that fragment's sum."""
-        return self.max_steps / (1 + 1 / self.num_fragments)
 
     @property
     def equal_batch_times(self) -> tuple[float, ...]:
@@ -183,8 +154,9 @@ class Option:
         latency: the part of `communication` that no faster link would save.
         waiting: the part of `communication` that no computation hides.
         sent: bytes.
-        every: the steps of a round.
+        every: the steps from one round to the next.
         bits: that a round of `continuous` carries for each weight.
+        cover: the time for its bytes from which the steps would wait, however thin the rounds get.
     """
 
     method: str
@@ -198,16 +170,12 @@ class Option:
     sent: float = 0.0
     every: float = 1.0
     bits: float = DENSE_BITS
+    cover: float = 0.0
 
     @property
     def step_time(self) -> float:
         """Seconds."""
         return self.compute + self.codec + self.waiting
-
-    @property
-    def average_steps(self) -> float:
-        """The steps in which `continuous` sends one average. Signs need several rounds for it."""
-        return self.every * max(AVERAGE_BITS / self.bits, 1.0)
 
     @property
     def batch_time(self) -> float:
@@ -266,41 +234,87 @@ def _exact(situation: Situation) -> Option:
 def _continuous(situation: Situation) -> Option:
     """Rounds run beside the steps. On a slower link they get thinner, until the ranks must wait."""
     times = situation.step_times
-    compute = harmonic_mean(times) if situation.by_speed else max(times)
+    if not situation.by_speed:
+        times = (max(times),) * len(times)
+    compute = harmonic_mean(times)
+    form = _form(situation, min(times), is_waiting=False)
+    transfer = _transfer_time(situation, form.bits)
+    # Rounds overlap, which hides their latency but doesn't widen the link.
+    round_time = situation.round_latency + transfer
+    interval = max(transfer, round_time / form.most_rounds)
 
-    # A small all-reduce goes up and down a tree. A message is scattered and gathered by direct
-    # sends, and two hosts simply swap it.
-    one_way = situation.latency / (2 * math.floor(math.log2(situation.num_hosts)))
-    message_latency = one_way * (1 if situation.num_hosts == 2 else 2)
-    bit_time = situation.transfer_time / DENSE_BITS
+    # Rounds leave in a burst, so a step that misses them waits for their end and then for its own
+    # round. Few signs count for fewer steps.
+    most_steps = min(
+        (situation.max_steps + form.most_rounds - 1) / (2 * form.most_rounds),
+        situation.max_steps * form.bits / AVERAGE_BITS,
+    )
+    every = min(max(interval / compute, MIN_STEPS), most_steps)
+    codec = _coding_time(situation, form) / every
+    step_time = harmonic_mean([max(time + codec, interval / most_steps) for time in times])
+    communication = min(round_time / every, step_time)
 
-    latency = message_latency
-    seconds = wire_seconds(MIN_STEPS * min(times), latency)
-    most_steps = situation.max_round_steps
-    if seconds < SIGNS_BELOW * bit_time:
-        least = least_bits(MIN_STEPS, situation.max_steps, 0.0)
-        bits = min(max(seconds / bit_time, least), MOST_SIGN_BITS)
-        most_steps = min(most_steps, situation.max_steps * bits / AVERAGE_BITS)
-        passes = _SIGN_PASSES + _PASSES_OF_A_BIT * bits
-    else:
-        bits, passes = DENSE_BITS, CODING_PASSES
-        latency = situation.num_fragments * message_latency
-    thinness = bits / DENSE_BITS
-    round_time = latency + thinness * (situation.transfer_time + situation.inside)
-
-    every = min(max(round_time / compute, MIN_STEPS), most_steps)
+    thinnest = least_bits(MIN_STEPS, situation.max_steps, situation.headers)
+    least_transfer = _transfer_time(situation, thinnest) / (situation.max_steps * thinnest)
+    headroom = max(transfer / every / least_transfer, 1.0) if least_transfer else 1.0
     return Option(
         method="continuous",
         machines=len(times),
         compute=compute,
-        codec=passes * situation.pass_time / every,
-        communication=round_time / every,
-        latency=latency / every,
-        waiting=max(round_time / most_steps - compute, 0.0),
-        sent=thinness * _sent(situation, VALUE_BYTES) / every,
+        codec=codec,
+        communication=communication,
+        latency=max(communication - transfer / every, 0.0),
+        waiting=max(step_time - harmonic_mean([time + codec for time in times]), 0.0),
+        sent=_round_bytes(situation, form) / every,
         every=every,
-        bits=bits,
+        bits=form.bits,
+        cover=headroom * (compute + codec),
     )
+
+
+def while_waiting(situation: Situation) -> Option:
+    """`continuous` while each step waits for the slowest machine, and then for its own round."""
+    compute = max(situation.step_times)
+    form = _form(situation, compute, is_waiting=True)
+    round_time = situation.round_latency + _transfer_time(situation, form.bits)
+    return Option(
+        method="continuous",
+        machines=len(situation.step_times),
+        compute=compute,
+        codec=_coding_time(situation, form),
+        communication=round_time,
+        latency=situation.round_latency,
+        waiting=round_time,
+        sent=_round_bytes(situation, form),
+        bits=form.bits,
+    )
+
+
+def _form(situation: Situation, step: float, is_waiting: bool) -> RoundForm:
+    return choose_form(
+        step=step,
+        latency=situation.round_latency,
+        bit_time=situation.bit_time,
+        headers=situation.headers,
+        min_steps=MIN_STEPS,
+        max_steps=situation.max_steps,
+        is_waiting=is_waiting,
+    )
+
+
+def _transfer_time(situation: Situation, bits: float) -> float:
+    """The time that the bytes of a round take, if it has so many bits for each weight."""
+    return (bits + situation.headers) * situation.bit_time + bits / DENSE_BITS * situation.inside
+
+
+def _coding_time(situation: Situation, form: RoundForm) -> float:
+    passes = _SIGN_PASSES + _PASSES_OF_A_BIT * form.bits if form.density else CODING_PASSES
+    return passes * situation.pass_time
+
+
+def _round_bytes(situation: Situation, form: RoundForm) -> float:
+    headers = situation.headers * situation.num_params / 8
+    return form.bits / DENSE_BITS * _sent(situation, VALUE_BYTES) + headers
 
 
 def _sent(situation: Situation, value_bytes: float) -> float:
@@ -331,48 +345,22 @@ class Advice:
         return min(self.situation.equal_batch_times) <= self.best.batch_time
 
     @property
-    def risk(self) -> str:
-        """A clause with its cause if the loss may end more than `TOLERANCE` above DDP's, or ""."""
-        best = self.best
-        if best.method != "continuous":
-            return ""
-        if best.machines > MOST_RANKS:
-            cause = f"more than {MOST_RANKS} ranks"
-        elif self.situation.telling_rate > min(HIGHEST_RATE, MOST_RATES / (best.machines - 1)):
-            cause = f"so high a learning rate on {best.machines} ranks"
-        elif best.average_steps > self.situation.longest_round:
-            cause = f"a link that carries one average in {math.ceil(best.average_steps)} steps"
-        else:
-            return ""
-        return f"with {cause}, the loss may end more than {TOLERANCE:g} % above DDP's"
-
-    @property
-    def warning(self) -> str:
-        """The `risk` and what to do about it, as sentences; otherwise ""."""
-        if not (risk := self.risk):
-            return ""
-        return (
-            f"{risk[0].upper()}{risk[1:]}. If the loss matters more than time, take exact "
-            f"gradients with {method_words('ssgd')}."
-        )
-
-    @property
     def announcement(self) -> str:
         """What `auto` prints."""
         return self.announce("auto chose")
 
     def announce(self, opening: str, fastest: str = "") -> str:
-        """The advised way with its reason, and any warnings.
+        """The advised way with its reason, and a warning if one machine is about as fast.
 
         Args:
             opening: the words before the way.
             fastest: what the fastest machine is called, if not by its rank.
         """
         choice = f"{opening} {self.best.arguments}: {self._reason()}."
-        return " ".join(filter(None, [choice, self.warning, self._fewer(lambda _: fastest)]))
+        return " ".join(filter(None, [choice, self._fewer(lambda _: fastest)]))
 
     def briefly(self, opening: str, host_names: Sequence[str], link_rate: float) -> list[str]:
-        """As `announce`, for a user who knows no method's name. Each warning is a line of its own.
+        """As `announce`, for a user who knows no method's name. The warning is a line of its own.
 
         Args:
             opening: the words before the way.
@@ -389,7 +377,7 @@ class Advice:
         if link_rate:
             choice += f" at {format_rate(link_rate)}"
         fewer = self._fewer(lambda rank: host_names[rank] if host_names else "")
-        return [line[0].lower() + line[1:] for line in (choice, self.warning, fewer) if line]
+        return [line[0].lower() + line[1:] for line in (choice, fewer) if line]
 
     def _step_words(self) -> str:
         times = self.situation.step_times

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 from thinwire.cluster import Cluster
 from thinwire.planner.predict import Prediction, split
 from thinwire.planner.result import Plan
-from thinwire.planner.rule import FRAGMENTS
 from thinwire.planner.workload import compute_times
 
 if TYPE_CHECKING:
@@ -87,13 +86,10 @@ def _phases(row: Prediction, times: Sequence[float], batch: int) -> Iterator[Act
     if row.settings.get("pace") == "speed":
         loads = split(row.period, times, "by_speed")
     work = [load * each for load, each in zip(loads, times, strict=True)]
-    fragments = 1
-    if row.method == "continuous":
-        fragments = FRAGMENTS
-        if "pace" not in row.settings:  # no machine waits for a slower one
-            work = [1.0] * len(times)
-    steps, most = row.period / fragments, max(work)
-    for turn in range(2 if row.period == 1 else fragments):
+    if row.method == "continuous" and "pace" not in row.settings:  # none waits for a slower one
+        work = [1.0] * len(times)
+    steps, most = row.period, max(work)
+    for turn in range(2 if row.period == 1 else 1):
         start, end = (n * steps * row.step_time for n in (turn, turn + 1))
         for rank, own in enumerate(work):
             done = min(end, start + steps * (row.compute * own / most + row.overhead + row.update))
