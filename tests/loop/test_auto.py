@@ -197,8 +197,8 @@ class TestTwoRanks:
     def test_the_choice_is_printed_once_and_recorded(self, ranks, folder):
         _, method, said, _ = ranks[0]["slow"]
         note = read_record(folder / "record").runs[0].notes[0].text
-        assert method == Continuous(fragments=100, lr_scale=1.4)  # of 20 ms each, in two steps
-        assert 'method="continuous", fragments=100, lr_scale=1.4' in note
+        assert method == Continuous(lr_scale=1.4)
+        assert 'method="continuous", lr_scale=1.4' in note
         assert "% above DDP's" not in note
         assert (said + ranks[1]["slow"][2]).count(note) == 1
 
@@ -227,8 +227,8 @@ class TestTwoRanks:
         assert ranks[0]["no memory"][1] == SSGD()
 
     def test_the_settings_are_those_of_the_bare_name(self, ranks):
-        assert ranks[0]["high rate"][1] == Continuous(fragments=100)
-        assert ranks[0]["short"][1] == Continuous(max_steps=6, fragments=100, lr_scale=1.4)
+        assert ranks[0]["high rate"][1] == Continuous()
+        assert ranks[0]["short"][1] == Continuous(max_steps=6, lr_scale=1.4)
 
     def test_it_says_when_one_machine_is_faster(self, ranks):
         assert "One machine would be faster" in ranks[0]["hopeless"][2]
