@@ -246,7 +246,7 @@ THIN = """
 import os, time, torch, torch.distributed as dist
 from thinwire.methods import _coded_changes, _steering
 
-_steering.SIGNS_BELOW, _steering.MOST_SIGN_BITS, _steering._JITTER = torch.inf, 0.5, 0
+_steering.choose_form = lambda **_: _steering.RoundForm(bits=0.5, density=0.08)
 dist.init_process_group("gloo")
 rank = dist.get_rank()
 torch.manual_seed(0)

@@ -93,7 +93,7 @@ def test_tied_frozen_and_half_weights_learn_from_all_ranks(hooked, dtype):
 
 def thin_rounds():
     """Within, rounds carry the signs of a twentieth of the weights, however fast the link is."""
-    return mock.patch.multiple(_steering, SIGNS_BELOW=torch.inf, MOST_SIGN_BITS=0.34, _JITTER=0)
+    return mock.patch.object(_steering, "choose_form", return_value=_steering.RoundForm(0.34, 0.05))
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])

@@ -117,7 +117,9 @@ def test_a_moving_average_that_is_swapped_in_and_out_costs_no_jump(monkeypatch):
     assert jumps == []
 
 
-@pytest.mark.parametrize("way", ["masked gradients", "masked after each step", "at the end"])
+@pytest.mark.parametrize(
+    "way", ["masked gradients", "own masked gradients", "masked after each step", "at the end"]
+)
 def test_pruned_weights_are_zero_in_a_file_and_at_the_end(way):
     script = Script().train(10)
     weight = script.net[0].weight
@@ -130,7 +132,7 @@ def test_pruned_weights_are_zero_in_a_file_and_at_the_end(way):
 
     with said():
         prune()
-        if way == "masked gradients":
+        if way.endswith("masked gradients"):
             script.before_step = lambda: weight.grad.mul_(mask)
             script.train(12)
         elif way == "masked after each step":

@@ -233,8 +233,26 @@ def test_pruned_weights_stay_exactly_zero(train, size, threshold):
     assert run.lines == []
 
 
-def test_a_line_says_that_different_masks_lose_their_zeros(train):
-    edit, masks = pruning([1.6, 1.59])
-    (line,) = train(edit, masks=masks).lines
-    assert "have not pruned the same weights" in line
-    assert "ssgd" in line
+@pytest.mark.parametrize("seconds", [(1.0, 1.3), (1.3, 1.0, 1.1)])
+def test_where_the_masks_differ_the_zeros_are_those_of_rank_0(train, seconds):
+    edit, masks = pruning([1.6, 1.59, 1.61][: len(seconds)])
+    run = train(edit, seconds, masks)
+    assert (masks[0] < masks[1]).any()
+    assert torch.equal(run.end == 0, masks[0] == 0)
+    assert (run.histories[0][20:, masks[0] == 0] == 0).all()
+    assert run.lines == []
+
+
+def test_all_ranks_train_those_weights_again_when_the_masks_are_lifted(train):
+    prune, masks = pruning([1.6, 1.5])
+    disputed = (START.abs() > 1.52) & (START.abs() < 1.58)
+
+    def edit(rank, steps, params):
+        prune(rank, steps, params)
+        if steps == 40:
+            masks[rank].fill_(1)
+
+    shares = -MOVES[:2, :, disputed] / 2
+    by_rank_1 = train(edit, masks=masks).end[disputed] - shares[0, 40:].sum(0)
+    late = shares[1, 55:].sum(0)
+    assert by_rank_1 @ late / (late @ late) > 0.7  # 1 without rounding, and 0 if they stay held

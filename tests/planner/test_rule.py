@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from thinwire._base.thin_rounds import AVERAGE_BITS, DENSE_BITS, MOST_ROUNDS, WAITING_BITS
+from thinwire._base.thin_rounds import AVERAGE_BITS, DENSE_BITS, MOST_ROUNDS
 from thinwire.cluster import Cluster, Node, Site
 from thinwire.methods import Auto, Continuous
 from thinwire.methods._fitting import Facts, fitted
@@ -125,7 +125,7 @@ def test_the_headers_alone_can_make_the_rounds_of_a_small_model_rarer():
 
 def test_a_waiting_step_takes_the_slowest_machine_the_latency_and_an_average():
     slow = replace(PAIR, step_times=(1.0, 3.0), exchange=321.0, latency=1.0)  # 10 s for a bit
-    assert while_waiting(slow).step_time == pytest.approx(3 + 0.5 + 10 * WAITING_BITS, rel=0.01)
+    assert while_waiting(slow).step_time == pytest.approx(3 + 0.5 + 10 * AVERAGE_BITS, rel=0.01)
 
 
 def test_direct_sends_are_held_up_by_an_uplink_that_a_ring_passes_once():

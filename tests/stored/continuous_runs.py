@@ -38,7 +38,7 @@ notes = dict(samples=[])
 writes_signs = (end, stage) == ("signs", "begin")
 if writes_signs:  # only the writing knows how to get signs on a fast link
     from thinwire.methods import _steering
-    vars(_steering).update(SIGNS_BELOW=torch.inf, MOST_SIGN_BITS=0.34, _JITTER=0)
+    _steering.choose_form = lambda **_: _steering.RoundForm(bits=0.34, density=0.05)
 
 def weights():
     return [x.item() for param in net.parameters() for x in (param.sum(), param.norm())]

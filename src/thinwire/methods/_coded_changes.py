@@ -81,7 +81,12 @@ class Coded:
 
 
 def code(
-    comm: Comm, x: torch.Tensor, theta: torch.Tensor, sent: Sequence[Coded], density: float
+    comm: Comm,
+    x: torch.Tensor,
+    theta: torch.Tensor,
+    sent: Sequence[Coded],
+    density: float,
+    gain: float = 1.0,
 ) -> Coded:
     """Code `x − theta − Σ sent`, where `x` may be in half precision.
 
@@ -91,8 +96,10 @@ def code(
         theta: the same fragment of the common model, on the same device.
         sent: the worker's earlier changes that `theta` still lacks.
         density: the share of the entries whose signs travel, or 0 for all in 4 bits.
+        gain: multiplies the change.
     """
-    return Coded(_coded(comm, x, theta, [earlier.change for earlier in sent], density))
+    change = _coded(comm, x, theta, [earlier.change for earlier in sent], density)
+    return Coded(change if gain == 1 else scaled(change, gain))
 
 
 def merge(

@@ -76,6 +76,7 @@ class Offer:
         averages: the part of an average that it counts for, which is 1 unless it has few signs.
         worth: the most steps that count as averaged by it.
         density: the share of the weights whose signs travel, or 0 if all travel in 4 bits.
+        gain: multiplies the coded change.
         share: the worker's weight in the sum.
         shares: all workers' samples in a step.
         coded: the change of each fragment.
@@ -87,6 +88,7 @@ class Offer:
     averages: float
     worth: float
     density: float
+    gain: float
     share: float
     shares: Sequence[int]
     coded: list[Coded] = field(default_factory=list)
@@ -315,7 +317,7 @@ class CommonModel:
             if self._correction_P is not None:
                 x = x + self._correction_P[part]
             sent = [other.coded[number] for other in earlier]
-            offer.coded.append(code(comm, x, self.theta_P[part], sent, offer.density))
+            offer.coded.append(code(comm, x, self.theta_P[part], sent, offer.density, offer.gain))
 
 
 def _lateness(own: Offer | None, step: int) -> float:

@@ -160,7 +160,9 @@ class Gap:
         weight = max(1 - _MEMORY, 1 / self._num_losses)
         self._loss += weight * (loss - self._loss)
         self._spread += weight * (abs(loss - last) - self._spread)
-        return min(max(abs(self._loss), _LEAST_SPREADS * self._spread), _MOST_SPREADS * self._spread)
+        return min(
+            max(abs(self._loss), _LEAST_SPREADS * self._spread), _MOST_SPREADS * self._spread
+        )
 
     def _rise(self, scale: float) -> float:
         """Stands for the gap of waiting ranks, if their rounds are too coarse to keep them near."""

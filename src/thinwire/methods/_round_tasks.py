@@ -85,12 +85,14 @@ class Settled(NamedTuple):
         number: this worker's last jump that is settled by it; see `Jump`.
         warning: see `Agreement`.
         round: the round that has ended with it.
+        disputed_K: see `Agreement`.
     """
 
     step: float = 0.0
     number: int = 0
     warning: str = ""
     round: int = 0
+    disputed_K: torch.Tensor | None = None
 
 
 class _News(NamedTuple):
@@ -426,4 +428,6 @@ class Rounds:
         number = self.settled.number if jump is None else jump.number
         with self.jump_lock:
             self._model.jump(agreement.weights_P, agreement.own_P)
-            self.settled = Settled(agreement.step, number, agreement.warning, round_number)
+            self.settled = Settled(
+                agreement.step, number, agreement.warning, round_number, agreement.disputed_K
+            )

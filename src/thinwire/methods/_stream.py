@@ -38,7 +38,7 @@ from thinwire.methods._coded_changes import prepare_changes
 from thinwire.methods._common_model import CommonModel, Offer, has_room, parts_of
 from thinwire.methods._edits import Edit, EditWatch
 from thinwire.methods._gap import Backward, Gap, Script, Wait
-from thinwire.methods._jumps import Jump
+from thinwire.methods._jumps import Jump, KeptZeros
 from thinwire.methods._round_tasks import Rounds, Settled, Status, numbers_in, numbers_packet
 from thinwire.methods._steering import Reading, RoundForm, Steering
 from thinwire.methods.meetings import HasPlace
@@ -71,6 +71,10 @@ weights."""
 
 _PAUSE = 2
 """A rank whose step takes so many times as long as usual is saving or evaluating."""
+
+_WAITING_GAIN = 0.8
+"""Signs are larger than their entries, which grow on until the merge. While the steps wait, they
+get so much of that size. With all of it, a linear model diverged at a rate that DDP bears."""
 
 _JUMP_STEPS = 10
 """An edit is a jump from so many times a step's change, or from as many as a round has steps. A
@@ -160,6 +164,7 @@ class Stream:
         self._slope: torch.Tensor | float = 0.0
         self._jump: Jump | None = None
         self._num_jumps = 0
+        self._zeros = KeptZeros()
         self._merged = Settled()
         self._is_overdue = self._is_ending = self._is_waiting = False
         self._has_told = self._has_sent_signs = False
@@ -189,6 +194,7 @@ class Stream:
             self._step_began = self._w.comm.now()
         if self._edits is not None:
             self._edits.begin_step(self._w.params)
+        self._zeros.begin_step(self._w.params)
 
     def end_step(self, share: float, grad_P: torch.Tensor) -> None:
         """Merge what has arrived, and offer the step's update. Blocks.
@@ -200,6 +206,7 @@ class Stream:
         w, max_steps = self._w, self._method.max_steps
         assert self._step_began is not None
         self._steering.note_step(w.comm.now() - self._step_began)
+        self._zeros.end_step(w.params)
         if isinstance(w.replica, HasPlace):
             self._look_for_jump(w.replica.place.step)
             self._global_step = w.replica.place.step
@@ -303,6 +310,8 @@ class Stream:
                     self._slope = self._slope + self._model.merge(w.comm, *arguments)
         self._jump = None
         self._is_overdue = False
+        if settled is not self._merged:
+            self._zeros.add(settled.disputed_K, self._w.params)
         self._merged = settled
         if settled.warning and settled.warning not in self._warnings and not w.rank:
             self._warnings.add(settled.warning)
@@ -319,6 +328,7 @@ class Stream:
             averages=averages,
             worth=self._method.max_steps * averages if form.density else math.inf,
             density=form.density,
+            gain=_WAITING_GAIN if form.density and self._is_waiting else 1.0,
             share=self._share,
             shares=w.plan.shares,
         )

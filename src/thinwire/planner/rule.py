@@ -25,6 +25,7 @@ from thinwire._base.thin_rounds import (
     choose_form,
     header_bits,
     least_bits,
+    waiting_bits,
 )
 from thinwire.units import format_rate, format_time
 
@@ -298,7 +299,7 @@ def _form(situation: Situation, step: float, is_waiting: bool) -> RoundForm:
         headers=situation.headers,
         min_steps=MIN_STEPS,
         max_steps=situation.max_steps,
-        is_waiting=is_waiting,
+        least=waiting_bits(len(situation.step_times)) if is_waiting else 0.0,
     )
 
 
