@@ -117,7 +117,8 @@ def test_a_round_has_the_same_bits_with_and_without_the_kernels(dtype, count):
         for density in (0.05, 0.0, 0.4, 0.02, 0.0):  # with the strides 3, 1, 23 and 1
             sent.append(code(COMM, x, theta, sent[-3:], density))
         terms = [scaled(coded.on_host(COMM), 0.3) for coded in sent]
-        product = merge(COMM, theta, terms, x, sent[0], grad)
+        merge(COMM, theta, terms)  # more than the kernels take
+        product = merge(COMM, theta, terms[:3], x, sent[3], grad)
         vectors = (theta, x, product[None], *form_of([count] * 5).pack(COMM, terms))
         return [each.view(torch.uint8).numpy().tobytes() for each in vectors]
 

@@ -5,12 +5,15 @@ cache while all terms are added to it. Nothing is fused or reordered unless a si
 no instruction is special to one processor, so all give the same bits.
 
 The callers check all lengths. Weights and gradients come as their 16-bit words, with their type's
-place in `changes.DTYPES`. The *terms* are coded changes: all their bits, the scales of each in a
-row, and each one's bytes for a block, which tell its form.
+place in `changes.DTYPES`. The *terms* are `changes.MOST_TERMS` pairs of bits and scales, of which
+the last may be empty.
 """
 
 from __future__ import annotations
 
+from typing import Any
+
+import numba
 import numpy as np
 
 from thinwire.compress import _sign_code
@@ -22,11 +25,13 @@ from thinwire.compress._lanes import (
     lanes_from,
     load_word,
     nonzero_lanes,
+    prefetch,
     store_word,
 )
 from thinwire.compress._numba_rounds import _MAGNITUDE, _compiled, _count_from, _threshold, to_e3m0
 from thinwire.compress._sign_code import MOST_BITS, SEGMENT
 from thinwire.compress._signs import SIGN_BYTES, TINY
+from thinwire.compress.changes import MOST_TERMS
 from thinwire.compress.few_bits import BLOCK
 
 __all__ = ["code_e3m0", "code_signs", "merge", "pack_signs", "threshold", "unpack_signs"]
@@ -40,8 +45,14 @@ _LINE = 16
 
 _INFINITY = 255 << 23
 
-_TERMS = "Tuple((uint8[::1], float32[:, ::1], int64[::1]))"
+_TERMS = f"UniTuple(Tuple((uint8[:, ::1], float32[::1])), {MOST_TERMS})"
 _DIFFERENCE = f"uint16[::1], int64, float32[::1], {_TERMS}"
+
+
+def _borrowing(signature: str) -> Any:
+    """For a function that allocates nothing. It then needn't count the references to its arrays,
+    which takes longer than a chunk's arithmetic."""
+    return numba.njit(signature, cache=True, nogil=True, error_model="numpy", _nrt=False)
 
 
 # Half precision, in integers. LLVM's own conversions need a library on some processors.
@@ -80,22 +91,33 @@ def _to_float16(value):
     return np.uint16(word | bits >> 16 & 0x8000)
 
 
-@_compiled("float32[::1](uint16[::1], int64, int64, float32[::1])")
-def _floats(words, dtype, start, spare):
-    """As many values from `start` on as `spare` has room for. They lie there if they were widened."""
+@_borrowing("void(uint16[::1], int64, int64, float32[::1])")
+def _read(words, dtype, start, out):
     if dtype == _FLOAT32:
-        return words[2 * start : 2 * (start + spare.size)].view(np.float32)
+        values = words[2 * start :].view(np.float32)
+        for i in range(out.size):
+            out[i] = values[i]
+        return
     halves = words[start:]
     if dtype == _BFLOAT16:
-        for i in range(spare.size):
-            spare[i] = _from_bfloat16(halves[i])
+        for i in range(out.size):
+            out[i] = _from_bfloat16(halves[i])
     else:
-        for i in range(spare.size):
-            spare[i] = _from_float16(halves[i])
-    return spare
+        for i in range(out.size):
+            out[i] = _from_float16(halves[i])
 
 
-@_compiled("void(uint16[::1], int64, int64, float32[::1])")
+@_borrowing("void(uint16[::1], int64, int64)")
+def _fetch_next(words, dtype, start):
+    """Begin to load the chunk after that at `start`. The processor wouldn't, since the vectors take
+    turns, and each turn would wait for the memory."""
+    width = 2 if dtype == _FLOAT32 else 1
+    first = width * (start + _CHUNK)
+    for at in range(first, min(first + width * _CHUNK, words.size), 2 * _LINE):
+        prefetch(words, at)
+
+
+@_borrowing("void(uint16[::1], int64, int64, float32[::1])")
 def _add_to(words, dtype, start, change):
     if dtype == _FLOAT32:
         values = words[2 * start :].view(np.float32)
@@ -114,28 +136,26 @@ def _add_to(words, dtype, start, change):
 # Terms.
 
 
-@_compiled(f"void(float32[::1], int64, {_TERMS}, int64, int64, float32)")
+@_borrowing(f"void(float32[::1], int64, {_TERMS}, int64, int64, float32)")
 def _add_terms(chunk, start, terms, first, stop, factor):
     """Add or subtract the terms `first..stop`, in their order, for the chunk at `start`."""
-    bits, scales, widths = terms
-    num_blocks = scales.shape[1]
-    offset = 0
-    for term in range(stop):
-        width = widths[term]
-        if term >= first:
-            for block in range(start // BLOCK, min((start + _CHUNK) // BLOCK, num_blocks)):
-                scale = factor * scales[term, block]
-                row = offset + block * width
-                at = block * BLOCK - start
-                if width == SIGN_BYTES:
-                    for lane in range(0, BLOCK, LANES):
-                        positive = load_word(bits, row + lane // 8)
-                        negative = load_word(bits, row + (BLOCK + lane) // 8)
-                        add_signed_lanes(chunk, at + lane, positive, negative, scale)
-                else:
-                    for lane in range(0, BLOCK, LANES):
-                        add_e3m0_lanes(chunk, at + lane, bits, row + lane // 2, scale)
-        offset += num_blocks * width
+    for term in range(first, stop):
+        bits, scales = terms[term]
+        width = bits.shape[1]
+        for block in range(start // BLOCK, min((start + _CHUNK) // BLOCK, scales.size)):
+            scale = factor * scales[block]
+            row = block * width
+            at = block * BLOCK - start
+            for line in range(0, width, 4 * _LINE):
+                prefetch(bits, row + _CHUNK // BLOCK * width + line)
+            if width == SIGN_BYTES:
+                for lane in range(0, BLOCK, LANES):
+                    positive = load_word(bits, row + lane // 8)
+                    negative = load_word(bits, row + (BLOCK + lane) // 8)
+                    add_signed_lanes(chunk, at + lane, positive, negative, scale)
+            else:
+                for lane in range(0, BLOCK, LANES):
+                    add_e3m0_lanes(chunk, at + lane, bits, row + lane // 2, scale)
 
 
 @_compiled("float64(float32[::1], float32[::1])", "reassoc")
@@ -146,49 +166,59 @@ def _dot(a, b):
     return total
 
 
-@_compiled(f"float64(float32[::1], {_TERMS}, int64, uint16[::1], int64, uint16[::1], int64)")
+_MERGE = f"float32[::1], {_TERMS}, int64, uint16[::1], int64, uint16[::1], int64"
+
+
+@_borrowing(f"float64({_MERGE}, float32[::1], float32[::1])")
+def _merge(theta, terms, num_added, x, x_dtype, grad, grad_dtype, chunk, spare):
+    product = 0.0
+    for start in range(0, theta.size, _CHUNK):
+        common = theta[start : start + _CHUNK]
+        _fetch_next(theta.view(np.uint16), _FLOAT32, start)
+        for i in range(_CHUNK):
+            chunk[i] = 0
+        _add_terms(chunk, start, terms, 0, num_added, np.float32(1))
+        _fetch_next(x, x_dtype, start)
+        for i in range(common.size):
+            common[i] += chunk[i]
+        if x.size:
+            _add_terms(chunk, start, terms, num_added, MOST_TERMS, np.float32(-1))
+            _add_to(x, x_dtype, start, chunk[: common.size])
+        if grad.size:
+            _fetch_next(grad, grad_dtype, start)
+            _read(grad, grad_dtype, start, spare[: common.size])
+            product += _dot(spare[: common.size], chunk)
+    return product
+
+
+@_compiled(f"float64({_MERGE})")
 def merge(theta, terms, num_added, x, x_dtype, grad, grad_dtype):
     """Add the first terms to `theta` and to `x`, and subtract the others from `x`. Returns the
     product of `grad` and what `x` has got. `x` and `grad` may be empty."""
     chunk = np.empty(_CHUNK, np.float32)
     spare = np.empty(_CHUNK, np.float32)
-    product = 0.0
-    for start in range(0, theta.size, _CHUNK):
-        common = theta[start : start + _CHUNK]
-        for i in range(_CHUNK):
-            chunk[i] = 0
-        _add_terms(chunk, start, terms, 0, num_added, np.float32(1))
-        for i in range(common.size):
-            common[i] += chunk[i]
-        if x.size:
-            _add_terms(chunk, start, terms, num_added, terms[2].size, np.float32(-1))
-            _add_to(x, x_dtype, start, chunk[: common.size])
-        if grad.size:
-            product += _dot(_floats(grad, grad_dtype, start, spare[: common.size]), chunk)
-    return product
+    return _merge(theta, terms, num_added, x, x_dtype, grad, grad_dtype, chunk, spare)
 
 
 # Offers. Each codes `x − theta − Σ terms`, where an empty `theta` stands for zeros.
 
 
-@_compiled("int64(uint16[::1], int64)")
+@_borrowing("int64(uint16[::1], int64)")
 def _length(words, dtype):
     return words.size // 2 if dtype == _FLOAT32 else words.size
 
 
-@_compiled(f"int64({_DIFFERENCE}, int64, float32[::1])")
+@_borrowing(f"int64({_DIFFERENCE}, int64, float32[::1])")
 def _difference(x, dtype, theta, terms, start, chunk):
     """Write the chunk at `start`, with zeros behind the vector's end. Returns its length."""
     count = min(_CHUNK, _length(x, dtype) - start)
-    values = _floats(x, dtype, start, chunk[_CHUNK : _CHUNK + count])
-    if theta.size:
-        common = theta[start:]
-        for i in range(count):
-            chunk[i] = values[i] - common[i]
-    else:
-        for i in range(count):
-            chunk[i] = values[i]
-    _add_terms(chunk, start, terms, 0, terms[2].size, np.float32(-1))
+    _fetch_next(x, dtype, start)
+    _read(x, dtype, start, chunk[:count])
+    common = theta[start : start + count]
+    for i in range(common.size):
+        chunk[i] -= common[i]
+    _fetch_next(theta.view(np.uint16), _FLOAT32, start)
+    _add_terms(chunk, start, terms, 0, MOST_TERMS, np.float32(-1))
     for i in range(count, _CHUNK):
         chunk[i] = 0
     return count
@@ -197,7 +227,6 @@ def _difference(x, dtype, theta, terms, start, chunk):
 @_compiled(f"void({_DIFFERENCE}, int64, float32[::1])")
 def _far_apart(x, dtype, theta, terms, stride, sample):
     """Write every `stride`-th difference, without reading the others."""
-    bits, scales, widths = terms
     floats = x[: x.size // 2 * 2].view(np.float32)
     for i in range(sample.size):
         at = i * stride
@@ -207,20 +236,18 @@ def _far_apart(x, dtype, theta, terms, stride, sample):
             sample[i] = _from_bfloat16(x[at]) if dtype == _BFLOAT16 else _from_float16(x[at])
         if theta.size:
             sample[i] -= theta[at]
-    offset = 0
-    for term, width in enumerate(widths):
-        for i in range(sample.size):
+    for bits, scales in terms:
+        for i in range(sample.size if scales.size else 0):
             block, inside = divmod(i * stride, BLOCK)
-            row = offset + block * width
-            if width == SIGN_BYTES:
-                positive = np.int64(bits[row + inside // 8]) >> inside % 8 & 1
-                negative = np.int64(bits[row + (BLOCK + inside) // 8]) >> inside % 8 & 1
+            if bits.shape[1] == SIGN_BYTES:
+                positive = np.int64(bits[block, inside // 8]) >> inside % 8 & 1
+                negative = np.int64(bits[block, (BLOCK + inside) // 8]) >> inside % 8 & 1
                 level = np.float32(positive - negative)
             else:
-                code = np.int64(bits[row + inside // 2]) >> inside % 2 * 4
-                level = np.float32((1 - (code >> 2 & 2)) * (1 << (code & 7) & ~1) / 128)
-            sample[i] -= level * scales[term, block]
-        offset += scales.shape[1] * width
+                code = np.int64(bits[block, inside // 2]) >> inside % 2 * 4
+                size = np.float32((1 << (code & 7)) / 128 if code & 7 else 0)
+                level = -size if code & 8 else size
+            sample[i] -= level * scales[block]
 
 
 @_compiled("float64(float32[::1], float32)", "reassoc")
@@ -270,7 +297,7 @@ def threshold(x, dtype, theta, terms, stride, num_top, overshoot):
     if stride > _LINE:
         _far_apart(x, dtype, theta, terms, stride, sizes)
     else:
-        chunk = np.empty(2 * _CHUNK, np.float32)
+        chunk = np.empty(_CHUNK, np.float32)
         for start in range(0, length, _CHUNK):
             count = _difference(x, dtype, theta, terms, start, chunk)
             sampled = sizes[-(-start // stride) : -(-(start + count) // stride)]
@@ -299,7 +326,7 @@ def threshold(x, dtype, theta, terms, stride, num_top, overshoot):
 @_compiled(f"Tuple((int64, float64))({_DIFFERENCE}, float32, int64, uint8[::1])")
 def code_signs(x, dtype, theta, terms, limit, ties_end, bits):
     """Write the bitmaps. Returns the number of their entries, and the sum of those sizes."""
-    chunk = np.empty(2 * _CHUNK, np.float32)
+    chunk = np.empty(_CHUNK, np.float32)
     above = _next_float(limit)
     num_kept = 0
     total = 0.0
@@ -324,11 +351,11 @@ def code_signs(x, dtype, theta, terms, limit, ties_end, bits):
 @_compiled(f"void({_DIFFERENCE}, uint8[::1], float32[::1])")
 def code_e3m0(x, dtype, theta, terms, codes, scales):
     """Write the codes in 4 bits, for whole blocks."""
-    chunk = np.empty(2 * _CHUNK, np.float32)
+    chunk = np.empty(_CHUNK, np.float32)
     for start in range(0, _length(x, dtype), _CHUNK):
         _difference(x, dtype, theta, terms, start, chunk)
         own_scales = scales[start // BLOCK : (start + _CHUNK) // BLOCK]
-        to_e3m0(chunk[:_CHUNK], BLOCK, codes[start // 2 :], own_scales)
+        to_e3m0(chunk, BLOCK, codes[start // 2 :], own_scales)
 
 
 # The code of signs; see `_sign_code.py`. An *entry* is twice its place in the segment, plus 1 if it
@@ -354,7 +381,7 @@ _FLAGS = np.unpackbits(np.arange(256, dtype=np.uint8), bitorder="little").view("
 """The eight flags of each byte."""
 
 
-@_compiled("int64(uint16[::1], int64, int64, uint64, uint64)")
+@_borrowing("int64(uint16[::1], int64, int64, uint64, uint64)")
 def _append_entries(entries, count, place, positive, negative):
     """Write the entries of 64 weights, and up to four more. Returns the new count. A loop over the
     set bits would end with a mispredicted branch."""

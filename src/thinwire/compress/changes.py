@@ -31,11 +31,15 @@ CODE_BYTES = BLOCK // 2
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 """Those of the weights and gradients that the kernels read."""
 
+MOST_TERMS = 4
+"""That the kernels take at once, since each length of a tuple is compiled anew. A round has at most
+three, and more take the form in torch operations."""
+
 _LARGEST = torch.finfo(torch.float32).max
 
 _NO_WORDS = np.empty(0, np.uint16), 0
 _NO_FLOATS = np.empty(0, np.float32)
-_NO_TERMS = np.empty(0, np.uint8), np.empty((0, 0), np.float32), np.empty(0, np.int64)
+_NO_TERM = np.empty((0, 0), np.uint8), _NO_FLOATS
 
 
 class Blocks(NamedTuple):
@@ -86,7 +90,7 @@ def code_difference(
     count = x.numel()
     for term in terms:
         check_blocks(term, blocks_in(count))
-    if (native := _kernels_for(x if theta is None else theta, x)) is not None:
+    if (native := _kernels_for(terms, x if theta is None else theta, x)) is not None:
         floats = _NO_FLOATS if theta is None else theta.numpy()
         return _code_natively(native, (*_words(x), floats, _table(terms)), count, density)
     change = x if theta is None else x - theta
@@ -143,7 +147,7 @@ def add_changes(
     all_terms = terms if own is None else [*terms, own]
     for term in all_terms:
         check_blocks(term, blocks_in(count))
-    if (native := _kernels_for(theta, x, grad)) is not None:
+    if (native := _kernels_for(all_terms, theta, x, grad)) is not None:
         table = _table(all_terms)
         product = native.merge(theta.numpy(), table, len(terms), *_words(x), *_words(grad))
         return 0.0 if grad is None else torch.tensor(product, dtype=theta.dtype, device="cpu")
@@ -164,9 +168,11 @@ def add_changes(
     return grad.to(change.dtype).dot(change)
 
 
-def _kernels_for(theta: torch.Tensor, *others: torch.Tensor | None) -> ModuleType | None:
+def _kernels_for(
+    terms: Sequence[Blocks], theta: torch.Tensor, *others: torch.Tensor | None
+) -> ModuleType | None:
     native = change_kernels()
-    if native is None or theta.dtype != torch.float32:
+    if native is None or theta.dtype != torch.float32 or len(terms) > MOST_TERMS:
         return None
     for x in (theta, *others):
         if x is None:
@@ -185,13 +191,10 @@ def _words(x: torch.Tensor | None) -> tuple[np.ndarray, int]:
     return x.numpy().view(np.uint16), DTYPES.index(x.dtype)
 
 
-def _table(terms: Sequence[Blocks]) -> tuple[np.ndarray, ...]:
-    """The terms as the kernels take them. A list would be compiled anew for each length."""
-    if not terms:
-        return _NO_TERMS
-    bits, scales = zip(*terms, strict=True)
-    joined = bits[0].ravel() if len(bits) == 1 else np.concatenate(bits, axis=None)
-    return joined, np.array(scales), np.array([rows.shape[1] for rows in bits], np.int64)
+def _table(terms: Sequence[Blocks]) -> tuple[tuple[np.ndarray, np.ndarray], ...]:
+    """The terms as the kernels take them."""
+    pairs = [(np.ascontiguousarray(bits), np.ascontiguousarray(scales)) for bits, scales in terms]
+    return (*pairs, *[_NO_TERM] * (MOST_TERMS - len(pairs)))
 
 
 def _add(total: torch.Tensor, term: Blocks, factor: int) -> None:

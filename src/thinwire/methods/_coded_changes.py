@@ -21,6 +21,7 @@ from thinwire.compress._native import load_change_kernels
 from thinwire.compress._sign_code import pack_signs, unpack_signs
 from thinwire.compress.changes import (
     CODE_BYTES,
+    MOST_TERMS,
     Blocks,
     add_changes,
     blocks_in,
@@ -235,7 +236,9 @@ class Changes(NamedTuple):
                 zeros = torch.zeros(length, dtype=torch.float32, device=self.device)
                 self.rests[number, part, num_parts] = zeros
             total = self.rests[number, part, num_parts]
-            merge(comm, total, [*filter(None, changes)])
+            present = [*filter(None, changes)]
+            for first in range(0, len(present), MOST_TERMS):
+                merge(comm, total, present[first : first + MOST_TERMS])
             coded = _coded(comm, total, None, [], self.density)
             merge(comm, total, [scaled(coded, -1)])
             sums.append(coded)
