@@ -2,12 +2,17 @@
 
     python benchmarks/overheads/continuous.py [--millions 25 124] [--ranks 2] [--device cuda]
 
-Each size has a row for dense rounds, and rows for signs that are as thin as a slow link would make
-them. The ranks share this machine, with one thread each. Each step changes every weight, and then
-sleeps in the place of its computation. The same steps without any averaging are the baseline. Times
-are processor seconds for a round, and memory is the growth of the peak, in bytes for each weight.
-With `--device cuda`, which the stand-in of tests/cuda_standin can run, only the memory counts.
-The traffic is what a GPU's operations would read and write in a round, counted without a GPU.
+The first table has one rank's whole arithmetic in a round, in this process and without a wire. Its
+times are the medians of processor time, in nanoseconds for each weight. `--millions` without a size
+prints only this table.
+
+The second table trains. Each size has a row for dense rounds, and rows for signs that are as thin
+as a slow link would make them. The ranks share this machine, with one thread each. Each step
+changes every weight, and then sleeps in the place of its computation. The same steps without any
+averaging are the baseline. Times are processor seconds for a round, and memory is the growth of the
+peak, in bytes for each weight. With `--device cuda`, which the stand-in of tests/cuda_standin can
+run, only the memory counts. The traffic is what a GPU's operations would read and write in a round,
+counted without a GPU.
 
 `make bench` runs this script.
 """
@@ -20,11 +25,13 @@ import multiprocessing
 import os
 import resource
 import socket
+import statistics
 import sys
 import time
 import warnings
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 from unittest import mock
 
@@ -38,13 +45,11 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 import thinwire as tw
 from common._tables import markdown
 from thinwire._base.thin_rounds import bits_of
-from thinwire.compress import few_bits
-from thinwire.compress._signs import largest_signs
-from thinwire.compress.few_bits import to_e3m0
+from thinwire.compress import changes, few_bits
 from thinwire.loop.interface import running
-from thinwire.methods import _fragments, _steering
-from thinwire.methods._coded_sums import Codes
-from thinwire.methods._stream import rounds_of
+from thinwire.methods import _steering
+from thinwire.methods._coded_changes import Changes, code, merge, prepare_changes, scaled
+from thinwire.methods._coded_sums import _sum_between
 
 WARM_UP, STEPS = 8, 16
 SLEEP = 0.004
@@ -52,7 +57,11 @@ SLEEP = 0.004
 
 BASELINE = {"method": "localsgd", "every": 1000}
 CONTINUOUS = {"method": "continuous", "pace": "equal", "max_steps": 1000}
-FORMS = {"4 bits": 0.0, "signs of 10 %": 0.1, "signs of 1 %": 0.01}
+FORMS = {"4 bits": 0.0, "signs of 2 %": 0.02, "signs of 14 %": 0.14, "signs of 40 %": 0.4}
+
+FRAGMENTS = 4
+MODELS = [(1 << 24, torch.float32), (1 << 24, torch.bfloat16), (1 << 16, torch.float32)]
+"""The weights of the first table, and their type."""
 
 
 class Used(NamedTuple):
@@ -63,6 +72,37 @@ class Used(NamedTuple):
     rounds: int
     host: int
     device: int
+
+
+def round_times(numel: int, dtype: torch.dtype, density: float, ranks: int) -> tuple[float, float]:
+    """Nanoseconds for each weight: of rank 0's round, and of an `add_` in float32. The other ranks
+    send back what they get, so a round has all its work and no wait."""
+    comm: Any = SimpleNamespace(rank=0, size=ranks, spend=lambda work: None)
+    noise = torch.randn(numel + 1024, generator=torch.Generator().manual_seed(0))
+    weights, common = torch.zeros(numel, dtype=dtype), torch.zeros(numel)
+    vectors = (weights, common, noise[:numel].to(dtype))
+    fragments = list(zip(*(vector.chunk(FRAGMENTS) for vector in vectors), strict=True))
+    form = Changes([numel // FRAGMENTS] * FRAGMENTS, {}, density, "cpu")
+    rounds, adds = [], []
+    for step in range(5 if numel > 10**6 else 100):
+        began = time.thread_time()
+        common.add_(noise[step : step + numel])  # a new difference, as a step would make one
+        added = time.thread_time()
+        own = [code(comm, x, theta, [], density) for x, theta, _ in fragments]
+        sent: Any = [scaled(coded.on_host(comm), 1 / ranks) for coded in own]
+        terms = _sum_between(comm, form, sent, lambda _, parts, tag: dict(enumerate(parts)))
+        for (x, theta, grad), coded, *sums in zip(fragments, own, *terms, strict=True):
+            merge(comm, theta, [*filter(None, sums)], x, coded, grad)
+        rounds.append(time.thread_time() - added)
+        adds.append(added - began)
+    return statistics.median(rounds) / numel * 1e9, statistics.median(adds) / numel * 1e9
+
+
+def arithmetic_row(numel: int, dtype: torch.dtype, ranks: int) -> dict[str, str]:
+    times = {form: round_times(numel, dtype, density, ranks) for form, density in FORMS.items()}
+    row = {"weights": f"{numel:,}", "type": str(dtype).removeprefix("torch."), "ranks": str(ranks)}
+    row |= {form: f"{whole:.2f}" for form, (whole, _) in times.items()}
+    return row | {"`add_`": f"{statistics.median(add for _, add in times.values()):.2f}"}
 
 
 def train(rank: int, method: dict[str, object], millions: int, device: str, density: float) -> Used:
@@ -80,7 +120,9 @@ def train(rank: int, method: dict[str, object], millions: int, device: str, dens
     marks = []
     for step in range(WARM_UP + STEPS + 1):
         if step in (WARM_UP, WARM_UP + STEPS):
-            marks.append((time.thread_time(), time.process_time(), rounds_of(running[0].worker)))
+            stream: Any = running[0].worker.under_way.get("stream")
+            rounds = 0 if stream is None else stream._rounds.num_begun
+            marks.append((time.thread_time(), time.process_time(), rounds))
         optimizer.zero_grad()
         for weights in model:
             weights.backward(gradient)
@@ -116,13 +158,9 @@ class _Traffic(TorchDispatchMode):
         result = op(*args, **kwargs or {})
         name = op.overloadpacket.__name__
         sizes = [x.nbytes for x in tree_leaves([args, result]) if isinstance(x, torch.Tensor)]
-        if name == "index_add_" or (name == "index" and sizes[0] > sizes[-1]):
-            # Each entry takes a sector of 32 bytes, and is written back by an addition.
-            entries = args[2].numel() if name == "index_add_" else result.numel()
-            self.nbytes += entries * (8 + 32 * (1 + (name == "index_add_")))
-        elif name == "topk":  # it counts the digits in four passes, and collects in a fifth
+        if name == "topk":  # it counts the digits in four passes, and collects in a fifth
             self.nbytes += 5 * sizes[0] + sum(sizes[1:])
-        elif name.startswith("zeros"):
+        elif "zeros" in name:
             self.nbytes += sizes[-1]
         elif not (op.is_view or "empty" in name):
             self.nbytes += sum(sizes)
@@ -132,19 +170,15 @@ class _Traffic(TorchDispatchMode):
 def traffic_of(density: float) -> float:
     """Bytes for each weight in a round of two ranks, by the code that a GPU would run."""
     numel = 1 << 20
-    x = torch.randn(numel)
-    own = largest_signs(x, density) if density else Codes(*to_e3m0(x))
-    total = (_fragments._SparseSum if density else _fragments._DenseSum)([own, own], own)
+    # Signs take a GPU's branches on any other device than the CPU. Meta would skip the 4 bits.
+    x, theta = torch.randn(2, numel, device="meta" if density else "cpu")
     with (
-        mock.patch.object(_fragments, "on_accelerator", return_value=True),
-        mock.patch.object(_fragments, "copied_to", lambda x, _: x),
+        mock.patch.object(changes, "change_kernels", return_value=None),
         mock.patch.object(few_bits, "_e3m0_kernels", return_value=None),
+        _Traffic() as traffic,
     ):
-        fragment = _fragments.Fragment(torch.zeros(numel), slice(0, numel))
-        with _Traffic() as traffic:
-            fragment.offer(x, 1, 0.5, (1, 1), density)
-            fragment._receive(total, None, 1)
-            fragment.merge(x, [fragment.part])
+        own = changes.code_difference(x, theta, [], density)
+        changes.add_changes(theta, [own, own], x, own)
     return traffic.nbytes / numel
 
 
@@ -165,20 +199,24 @@ def row_of(millions: int, form: str, plain: Used, options: argparse.Namespace) -
 
 
 def main() -> None:
-    """Print the table."""
+    """Print the tables."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--millions", type=int, nargs="+", default=[25, 124], help="of weights")
+    parser.add_argument("--millions", type=int, nargs="*", default=[25, 124], help="of weights")
     parser.add_argument("--ranks", type=int, default=2)
     parser.add_argument("--device", choices=["cpu", "cuda"], default="cpu")
     options = parser.parse_args()
     os.environ.update(MASTER_ADDR="127.0.0.1", WORLD_SIZE=str(options.ranks), OMP_NUM_THREADS="1")
+    torch.set_num_threads(1)
+    prepare_changes(torch.zeros(1), least=0)
+    print(markdown([arithmetic_row(*model, ranks) for model in MODELS for ranks in (2, 4)]))
     rows = []
     for millions in options.millions:
         plain = measure(BASELINE, millions, 0.0, options)
         rows += [row_of(millions, form, plain, options) for form in FORMS]
-    print(markdown(rows))
+    if rows:
+        print(f"\n{markdown(rows)}")
 
 
 if __name__ == "__main__":

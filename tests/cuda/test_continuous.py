@@ -147,10 +147,10 @@ def test_with_room_only_the_codes_leave_the_gpu(ranks):
         assert 0 < rank["roomy"]["to host"] < 0.6
 
 
-def test_a_gpu_selects_the_signs_and_only_their_entries_leave_it(ranks):
+def test_a_gpu_selects_the_signs_and_only_their_bitmaps_leave_it(ranks):
     first, second = (rank["thin"] for rank in ranks)
     assert (first["state"], first["change"].equal(second["change"])) == ("cuda", True)
-    assert 0 < first["to host"] < 0.2
+    assert 0 < first["to host"] < 0.3  # two bits for each weight, and a size for each block
     assert first["change"].mean() == pytest.approx(-0.02 * STEPS, rel=0.1)
 
 
