@@ -37,20 +37,25 @@ def train(fed):
 
         def program(comm):
             body = base(plan, comm.rank, [(NUMEL,)], list(MOVES[comm.rank]))
-            w, history, times = Worker(comm, body), [], []
+            w, history, times, scales = Worker(comm, body), [], [], []
             if theta is not None:
                 w.resume(1, {"theta": theta[comm.rank]})
 
             def apply(direction, lr_scale=1.0):
                 comm.spend(Work(elapsed=seconds[comm.rank](len(times))))
                 times.append(comm.now())
+                scales.append(lr_scale)
                 history.append((body.params.clone(), w.state.theta.clone()))
                 body.params.sub_(direction)
 
             body.apply, w.evaluate = apply, lambda *_, **__: None
             method.worker(w)
             return SimpleNamespace(
-                params=body.params, times=times, history=history, sent=comm.meter.sent
+                params=body.params,
+                times=times,
+                history=history,
+                scales=scales,
+                sent=comm.meter.sent,
             )
 
         rate = ROUND_BYTES / round_seconds
@@ -90,6 +95,12 @@ def test_all_updates_arrive_once_on_any_hosts(train, hosts):
 def test_updates_count_by_their_samples(train):
     ranks = train(Continuous(pace="equal"), steady(1.0, 1.0), shares=(7, 1))
     assert_ends_at_the_mean(ranks, weights=(7 / 8, 1 / 8))
+
+
+def test_a_smaller_batch_gets_a_lower_rate_and_the_mean_rate_stays(train):
+    large, small = train(Continuous(pace="equal", lr_scale=2), steady(1.0, 1.0), shares=(9, 1))
+    assert large.scales[-1] == pytest.approx(3 * small.scales[-1])
+    assert 0.9 * large.scales[-1] + 0.1 * small.scales[-1] == pytest.approx(2)
 
 
 def test_a_link_that_needs_ten_steps_for_a_round_delays_no_step(train):

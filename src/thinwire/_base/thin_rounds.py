@@ -29,6 +29,9 @@ _HIGHEST_DENSITY = 0.4
 _FILL = 0.85
 """The part of its steps that a round should take. One that is a little late misses a whole step."""
 
+_WAITING_FILL = 0.25
+"""The same while the steps wait, when each byte costs time."""
+
 _RETURN = 1.2
 """Dense rounds return at so many times the bits at which they ended, lest the forms flicker."""
 
@@ -75,7 +78,7 @@ def choose_form(
         headers: from `header_bits`.
         min_steps: from one offer to the next.
         max_steps: in which the link must carry an average.
-        least: the bits for each weight that it carries however long they take; see `waiting_bits`.
+        least: `waiting_bits` if each step waits for its own round, and otherwise 0.
         may_thin: whether a slow link gets signs.
         least_seconds: the time that a round's bytes get at least.
         last: the form of the round before, if there was one.
@@ -83,7 +86,8 @@ def choose_form(
     if not (step and bit_time):
         return RoundForm(most_rounds=MOST_ROUNDS if latency > step else 2)
     period = min_steps * step
-    seconds = max(wire_seconds(period, latency), least_seconds)
+    seconds = _WAITING_FILL * step if least else wire_seconds(period, latency)
+    seconds = max(seconds, least_seconds)
     bits = seconds / bit_time - headers
     if last is not None and last.density:
         bits = min(bits, _GROWTH * last.bits) if last.bits < MOST_SIGN_BITS else bits / _RETURN
@@ -99,7 +103,11 @@ def choose_form(
         bits = DENSE_BITS
     # A further round hides the latency, and another the ranks' uneven steps.
     further = (latency + step) / max((bits + headers) * bit_time, period)
-    return RoundForm(bits, density, min(int(1.2 + further), MOST_ROUNDS))
+    most_rounds = min(int(1.2 + further), MOST_ROUNDS)
+    if density and bits <= AVERAGE_BITS * min_steps / max_steps:
+        # The steps wait for such rounds. With one at a time, the link would idle during each step.
+        most_rounds = max(most_rounds, 2)
+    return RoundForm(bits, density, most_rounds)
 
 
 def header_bits(numel: int, num_ranks: int) -> float:

@@ -226,8 +226,9 @@ class CommonModel:
             return self.theta_P
         with self._lock, torch.inference_mode(False):
             if (mirror_P := self._mirror()) is None:
-                self._absorb(comm)
                 mirror_P = self.theta_P.to("cpu", copy=True)
+                for total in self._sums:  # on the GPU, they would need room for a correction
+                    self._add_to_mirror(comm, total.terms, mirror_P)
                 self._mirror = weakref.ref(mirror_P)
         return mirror_P
 
@@ -253,8 +254,7 @@ class CommonModel:
             self._newest_own = own
             self._sums.append(_Sum(terms, own))
             if (mirror_P := self._mirror()) is not None:
-                for part, *changes in zip(self.parts, *terms, strict=True):
-                    merge(comm, mirror_P[part], [*filter(None, changes)])
+                self._add_to_mirror(comm, terms, mirror_P)
             if self._is_apart or len(self._sums) > _BACKLOG:
                 self._absorb(comm)
 
@@ -310,6 +310,10 @@ class CommonModel:
             terms = [*filter(None, changes)]
             slope += merge(comm, self.theta_P[part], terms, x_P[part], coded, grad)
         return slope
+
+    def _add_to_mirror(self, comm: Comm, terms: Sequence[Round], mirror_P: torch.Tensor) -> None:
+        for part, *changes in zip(self.parts, *terms, strict=True):
+            merge(comm, mirror_P[part], [*filter(None, changes)])
 
     def _code(self, comm: Comm, offer: Offer, weights: Sequence[torch.Tensor]) -> None:
         earlier = [other for other in self._offers if other.coded]

@@ -14,7 +14,6 @@ risen, and wait twice as long if the gap comes back.
 from __future__ import annotations
 
 import math
-import os
 from collections import deque
 from collections.abc import Collection
 from typing import NamedTuple, Protocol, runtime_checkable
@@ -23,13 +22,13 @@ import torch
 
 from thinwire.wire.staging import HostCopy
 
-_LIMIT = float(os.environ.get("LIMIT", 0.02))
+_LIMIT = 0.02
 """The gap, as a share of the loss, from which the ranks wait."""
 
-_LIMIT_AGAIN = float(os.environ.get("AGAIN", 0.01))
+_LIMIT_AGAIN = 0.01
 """The same after a wait, since the training is then known to be delicate."""
 
-_SOARING = float(os.environ.get("SOAR", 0.06))
+_SOARING = 0.06
 """A gap that gets this far before the ranks can act has doubled in a step or two. So fast a drift
 also outgrows what a round of signs takes back, and a try at the same rate would do lasting harm."""
 
@@ -179,8 +178,6 @@ class Gap:
         # A drift that swings, and is merged several steps late, may show with either sign.
         size = abs(self._gap) / max(self._steps, _FEWEST_STEPS)
         wait = self.wait
-        if TRACE is not None and not wait.is_on:
-            TRACE.append(self._gap / max(self._steps, _FEWEST_STEPS))
         if not wait.is_on and size > (_LIMIT_AGAIN if wait.length else _LIMIT):
             length = min(max(2 * wait.length, _SHORTEST_WAIT), _LONGEST_WAIT)
             wait = Wait(is_on=True, steps_left=length, length=length, rate=rate)
@@ -196,6 +193,3 @@ class Gap:
 
 def _device(x: torch.Tensor | float) -> torch.device | str:
     return x.device if isinstance(x, torch.Tensor) else "cpu"
-
-
-TRACE = None

@@ -113,7 +113,7 @@ class Steering:
 
         Args:
             step: the seconds from one step of the ranks to the next.
-            least_bits: for each weight, however long they take.
+            least_bits: `waiting_bits` if each step waits for its own round.
         """
         self.form = choose_form(
             step=step,

@@ -24,7 +24,7 @@ import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import torch
 
@@ -48,9 +48,6 @@ from thinwire.wire.base import Comm
 from thinwire.wire.hosts import ranks_by_host
 from thinwire.wire.staging import HostCopy
 from thinwire.worker import Worker
-
-if TYPE_CHECKING:
-    from thinwire.methods.continuous import Continuous
 
 _KEY = "stream"
 """The name of the stream in `Worker.under_way`."""
@@ -82,6 +79,19 @@ smaller one is rounded no worse than the steps are."""
 
 _serial = itertools.count()
 """Names the streams of a process. After a restart, the last one may still be ending its round."""
+
+
+class Settings(Protocol):
+    """Those of `Continuous` that a stream needs."""
+
+    @property
+    def max_steps(self) -> int: ...
+    @property
+    def min_steps(self) -> int: ...
+    @property
+    def fragments(self) -> int: ...
+    @property
+    def signs(self) -> bool: ...
 
 
 def averaged_step(w: Worker, rank: int) -> float:
@@ -135,7 +145,7 @@ class Stream:
     _model: CommonModel
     _rounds: Rounds
 
-    def __init__(self, w: Worker, method: Continuous, is_by_speed: bool):
+    def __init__(self, w: Worker, method: Settings, is_by_speed: bool):
         self._w = w
         self._method = method
         self._is_by_speed = is_by_speed
@@ -187,6 +197,15 @@ class Stream:
     def global_steps(self) -> float:
         """An estimate of all workers' samples so far, in steps of the plan."""
         return self._work * (self._rounds.speed_of_all or 1 / self._share)
+
+    @property
+    def rate_factor(self) -> float:
+        """For this worker's learning rate. A small batch has more noise, which becomes drift. So
+        the rates go with the root of the batches, and their mean by samples stays the same."""
+        shares = self._w.plan.shares
+        if self._is_waiting or len(set(shares)) == 1:
+            return 1.0
+        return shares[self._w.rank] ** 0.5 * sum(shares) / sum(share**1.5 for share in shares)
 
     def begin_step(self) -> None:
         """A step's forward pass begins."""

@@ -54,7 +54,8 @@ class Continuous(Method):
             for coding, but the merge then comes later. It doesn't hold while the steps wait.
         fragments: the least number of parts of the model that are coded apart. The signs of one
             have a common size. A large model gets more.
-        lr_scale: multiplies the learning rate of the local steps, as in `localsgd`.
+        lr_scale: multiplies the learning rate of the local steps, as in `localsgd`. With unequal
+            batches, a worker's rate also goes with the square root of its batch.
         pace: with "speed", faster workers take more steps. With "equal" they never get more work.
             With "auto", a script's faster ranks get larger batches, or more steps where the batches
             must stay equal. In a task both mean more steps, unless it keeps checkpoints.
@@ -145,7 +146,7 @@ class Continuous(Method):
             for batch in batches:
                 stream.begin_step()
                 grad_P = w.gradient(batch)
-                w.apply(grad_P, self.lr_scale)
+                w.apply(grad_P, self.lr_scale * stream.rate_factor)
                 stream.end_step(batch.weight, grad_P)
             stream.flush()
 

@@ -49,10 +49,10 @@ FEWEST_ROUNDS = 10
 VALUE_BYTES = round(DENSE_BITS / 8, 3)
 """Four bits, and a value's share of its block's scale."""
 
-CODING_PASSES = 100
+CODING_PASSES = 20
 """Encoding, decoding and merging take as long as so many passes over the parameters."""
 
-_SIGN_PASSES, _PASSES_OF_A_BIT = 15, 60
+_SIGN_PASSES, _PASSES_OF_A_BIT = 17, 3
 """The same for signs: finding and merging them, and coding a bit of them for each parameter."""
 
 STATE_BYTES = 12

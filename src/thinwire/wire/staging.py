@@ -118,7 +118,9 @@ class HostCopy:
 
     def has_arrived(self) -> bool:
         """Whether `wait` would return at once."""
-        return self._event is None or self._event.query()
+        if (event := self._event) is not None and event.query():
+            self._event = None
+        return self._event is None
 
     def wait(self, comm: _Waiter | None = None) -> tuple[torch.Tensor, ...]:
         """The copies, when they have arrived.
@@ -126,11 +128,11 @@ class HostCopy:
         Args:
             comm: of the program that waits; others of its thread go on meanwhile.
         """
-        if self._event is not None:
+        if (event := self._event) is not None:
             if comm is None:
-                self._event.synchronize()
+                event.synchronize()
             else:
-                comm.until(self._event.query)
+                comm.until(event.query)
             self._event = None
         return self._copies
 
