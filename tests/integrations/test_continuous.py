@@ -134,7 +134,7 @@ def test_steps_that_overflow_on_one_rank_harm_no_other():
 @on_two_and_three
 def test_rank_0_saves_the_ranks_mean_while_the_others_train_on():
     with said() as messages:
-        script = Script().train(30, pause=0.003 if tw.rank() else 0.01)
+        script = Script().train(45, pause=0.003 if tw.rank() else 0.01)
         if tw.rank() == 0:
             torch.save(script.net.state_dict(), "middle")
         script.train(60, pause=0.01)

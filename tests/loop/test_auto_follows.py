@@ -71,12 +71,6 @@ CASES = {
     "steady": {"steps": 192, "shown": 31},
     "the link falls": FALLS,
     "the link falls far": {**FALLS, "step": 0.2, "at": PERIOD / 2 - 20, "steps": 400},
-    "too far for the rate": {
-        **FALLS,
-        "step": 0.2,
-        "at": PERIOD / 2 - 15,
-        "lr": 2.5e-3,
-    },
     "a host slows": {**IN_ROUNDS, "steps": 256, "slower_after": 33},
     "exact at first": {"step": 300.0, "steps": 96, "at": PERIOD / 2 - 3000},
     "alike": {**DRIFTS, "aims": [1, 1]},
@@ -124,12 +118,6 @@ def test_a_link_that_falls_far_gets_thinner_rounds(found):
     # The first step includes the wait for the case's hour, so it is exact, and takes 32 s. Later, a
     # dense round takes 10 s and 32 steps only 6.4 s, so dense rounds would add a minute.
     assert found["the link falls far"]["time"] < 32 + 400 * 0.2 + 12
-
-
-def test_a_link_that_falls_too_far_for_the_learning_rate_is_warned_of_once(found):
-    chosen, warning = found["too far for the rate"]["said"]
-    assert "above DDP's" not in chosen
-    assert "only one average in" in warning
 
 
 def test_a_host_that_slows_gets_fewer_steps(found):

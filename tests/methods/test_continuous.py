@@ -55,7 +55,7 @@ def train(fed):
                 times=times,
                 history=history,
                 scales=scales,
-                sent=comm.meter.sent,
+                rounds=w.under_way["stream"]._rounds.num_begun,
             )
 
         rate = ROUND_BYTES / round_seconds
@@ -169,8 +169,7 @@ def test_steps_that_vary_by_a_third_hardly_wait(train):
 @pytest.mark.parametrize("min_steps", [1, 2, 6])
 def test_a_fast_link_carries_one_round_in_so_many_steps(train, min_steps):
     ranks = train(Continuous(min_steps=min_steps), steady(1.0, 1.07), round_seconds=0.01)
-    rounds = ranks[0].sent / ROUND_BYTES / 1.1  # without the headers
-    assert rounds == pytest.approx(STEPS / min_steps, abs=3)
+    assert ranks[0].rounds == pytest.approx(STEPS / min_steps, abs=3)
 
 
 def test_a_checkpoint_may_have_caught_the_ranks_with_different_common_models(train):

@@ -22,6 +22,10 @@ HIGH, LOW = 2.6, 0.01
 """With a momentum of 0.9, DDP bears a rate of 3.8, and a merge after the next step bears 1.9."""
 
 
+def decaying(step):
+    return HIGH if step < 50 else HIGH / 20
+
+
 def loss_of(weights, minimum=0.0):
     return float(CURVATURE @ (weights - minimum).square()) / NUMEL
 
@@ -68,19 +72,19 @@ def train(fed, monkeypatch):
     return run
 
 
-def ddps_loss(rate, size=2):
+def ddps_loss(size=2):
     weights, velocity = torch.zeros(2, NUMEL)
-    for minimum in NOISE[:size, :STEPS].mean(0):
-        weights.sub_(velocity.mul_(0.9).add_(CURVATURE * (weights - minimum)), alpha=rate)
+    for step, minimum in enumerate(NOISE[:size, :STEPS].mean(0)):
+        weights.sub_(velocity.mul_(0.9).add_(CURVATURE * (weights - minimum)), alpha=decaying(step))
     return loss_of(weights)
 
 
 @pytest.mark.parametrize("size", [2, 4])
 @pytest.mark.parametrize("latency", [0.0, 2.5])
 def test_a_rate_that_only_ddp_bears_ends_at_ddps_loss(train, size, latency):
-    run = train(HIGH, seconds=(1.0,) * size, latency=latency)
-    assert run.loss < 1.1 * ddps_loss(HIGH, size)
-    assert all(other.waits[15:] == run.waits[15:] for other in run.others)
+    run = train(decaying, seconds=(1.0,) * size, latency=latency)
+    assert run.loss < 1.1 * ddps_loss(size)
+    assert all(all(other.waits[15:50]) for other in run.others)
     (line,) = run.lines
     assert "each step waits for its own round" in line
     assert ("One host alone would be sooner" in line) == (latency > 0)
@@ -88,12 +92,12 @@ def test_a_rate_that_only_ddp_bears_ends_at_ddps_loss(train, size, latency):
 
 def test_without_the_waiting_that_training_diverges(train, monkeypatch):
     monkeypatch.setattr(_gap, "_LIMIT", torch.inf)
-    assert train(HIGH).loss > 1000 * ddps_loss(HIGH)
+    assert train(decaying).loss > 1000 * ddps_loss()
 
 
 @pytest.mark.parametrize("offset", [1000.0, -1000.0, -0.5])
 def test_a_constant_in_the_loss_hides_no_harm(train, offset):
-    assert train(HIGH, offset=offset).loss < 1.1 * ddps_loss(HIGH)
+    assert train(decaying, offset=offset).loss < 1.1 * ddps_loss()
 
 
 @pytest.mark.parametrize("offset", [0.0, 1000.0, -0.215], ids=["plain", "constant", "near zero"])

@@ -41,7 +41,7 @@ def train(fed, monkeypatch):
     monkeypatch.setattr(_stream, "tell", lines.append)
     monkeypatch.setattr(_round_tasks, "agree_on_jump", counting)
 
-    def run(edit, seconds=(1.0, 1.3), masks=None, after=lambda *_: None, restart=None):
+    def run(edit, seconds=(1.0, 1.3), masks=None, after=lambda *_: None, restart=None, signs=True):
         size = len(seconds)
         plan = Plan(shares=(1,) * size, steps=STEPS, speeds=(1.0,) * size, evaluate_at="call")
 
@@ -67,7 +67,7 @@ def train(fed, monkeypatch):
                 after(rank, len(history), body.params)
 
             body.next_batch, body.apply, w.evaluate = between_steps, apply, lambda *_, **__: None
-            Continuous(pace="equal").worker(w)
+            Continuous(pace="equal", signs=signs).worker(w)
             return body.params, torch.stack(history)
 
         machines, rate = cluster(size), 0.516 * NUMEL / 4
@@ -104,7 +104,7 @@ def test_weights_that_all_ranks_load_stay_in_every_later_step(train, seconds, st
 
 
 def test_the_steps_that_the_ranks_take_while_they_agree_are_kept(train):
-    run = train(loading(20, LOADED, LOADED))
+    run = train(loading(20, LOADED, LOADED), signs=False)  # their last round loses more
     # Only the first step after the load is rank 0's alone.
     expected = LOADED - MOVES[0, 20] - MOVES[:2, 21:].mean(0).sum(0)
     assert distance(run.end, expected) < 0.1 * distance(LOADED, expected)
@@ -253,6 +253,6 @@ def test_all_ranks_train_those_weights_again_when_the_masks_are_lifted(train):
             masks[rank].fill_(1)
 
     shares = -MOVES[:2, :, disputed] / 2
-    by_rank_1 = train(edit, masks=masks).end[disputed] - shares[0, 40:].sum(0)
+    by_rank_1 = train(edit, masks=masks, signs=False).end[disputed] - shares[0, 40:].sum(0)
     late = shares[1, 55:].sum(0)
     assert by_rank_1 @ late / (late @ late) > 0.7  # 1 without rounding, and 0 if they stay held

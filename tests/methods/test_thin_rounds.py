@@ -99,7 +99,7 @@ def assert_all_arrives(ranks, shares=None, moves=MOVES):
 
 @pytest.mark.parametrize("hosts", ["ab", "abc", "abcd", "aab", "abbc"])
 def test_rounds_stay_short_and_all_updates_arrive_once(train, hosts):
-    ranks = train(len(hosts), 10.0, hosts=hosts)
+    ranks = train(len(hosts), 4.0, hosts=hosts)
     last = ranks[0].steps[-1]
     assert last.form.density
     assert last.round == STEPS - 1

@@ -38,7 +38,7 @@ _RETURN = 1.2
 _GROWTH = 2
 """The most by which a round outgrows the last. A shaper lets a short burst pass at once."""
 
-_HEADERS = 320
+_HEADERS = 400
 """The bytes of a round's news and headers, for each other rank."""
 
 

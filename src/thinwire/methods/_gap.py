@@ -47,9 +47,12 @@ _FEWEST_STEPS = 5
 _SHORTEST_WAIT, _LONGEST_WAIT = 32, 512
 """Steps before a try."""
 
-_LEAST_SPREADS, _MOST_SPREADS = 1.0, 50.0
+_LEAST_SPREADS, _MOST_SPREADS = 1.0, 30.0
 """The loss counts as at least and at most so many times its usual change between two batches. It
 may be near zero by chance or, with a constant term, have any size."""
+
+_LARGEST_CHANGE = 3.0
+"""A change of the loss counts as at most so many times the usual one."""
 
 
 class Backward(NamedTuple):
@@ -158,7 +161,10 @@ class Gap:
         self._num_losses += 1
         weight = max(1 - _MEMORY, 1 / self._num_losses)
         self._loss += weight * (loss - self._loss)
-        self._spread += weight * (abs(loss - last) - self._spread)
+        change = abs(loss - last)
+        if self._spread:  # a loss that explodes mustn't enlarge its own measure as fast
+            change = min(change, _LARGEST_CHANGE * self._spread)
+        self._spread += weight * (change - self._spread)
         return min(
             max(abs(self._loss), _LEAST_SPREADS * self._spread), _MOST_SPREADS * self._spread
         )

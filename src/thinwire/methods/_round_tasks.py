@@ -291,12 +291,12 @@ class Rounds:
         urgent = 0  # a rank that has ended shouldn't wait for steps
         while len(ended) < len(self._others) or self.is_asked:
             patience = None if comm.simulated else math.inf
-            if self.is_asked:
+            if is_asked := self.is_asked:  # the worker may begin that round at any time
                 patience = self._patience(comm.now()) if urgent <= self.num_begun else 0.0
                 if not patience:
                     self._join()
                     continue
-            with contextlib.suppress(DeadlineError if self.is_asked else ()):
+            with contextlib.suppress(DeadlineError if is_asked else ()):
                 arrival = comm.wait(ANY, "ask", patience)
                 number, is_last = (0, True) if arrival.departed else numbers_in(arrival)
                 self._asked = max(self._asked, int(number))

@@ -293,6 +293,8 @@ class Stream:
 
     @property
     def _is_round_due(self) -> bool:
+        if self._jump is not None:  # a round only carries news then
+            return not self._rounds.num_under_way
         has_room = (
             self._model.num_offers < self._steering.form.most_rounds and self._rounds.has_room
         )
