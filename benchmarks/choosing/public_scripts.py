@@ -479,7 +479,7 @@ def main() -> int:
     if options.quick:
         passed = [try_auto(options, name) for name in options.scripts]
         return int(not all(passed))
-    print("| script | link | DDP's loss | auto's loss | above DDP | verdict | chose | warns |")
+    print("| script | link | DDP's loss | auto's loss | above DDP | verdict | chose | waits |")
     print("|---" * 8 + "|")
     for name in options.scripts:
         ddp = results_of(options, name, "ddp", FAST)
@@ -491,7 +491,7 @@ def main() -> int:
         cells = [name, link, losses_cell(ddp), losses_cell(auto)]
         cells += verdict_cells(ddp, auto) if len(auto) == options.seeds else missing
         cells.append(messages_cell(auto, r"auto (?:chose|changes to) --method (\S*\w)"))
-        cells.append(messages_cell(auto, r"may end more than \d+ %"))
+        cells.append(messages_cell(auto, "waits for its own round"))
         print("|", " | ".join(cells), "|", flush=True)
     return int(not complete)
 
