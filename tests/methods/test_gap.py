@@ -56,7 +56,7 @@ def train(fed, monkeypatch):
                 comm.spend(Work(elapsed=seconds[comm.rank]))
                 body.lr = rate(len(times)) if callable(rate) else rate
                 body.params.sub_(velocity.mul_(0.9).add_(direction), alpha=body.lr * NUMEL / 2)
-                waits.append(bool(w.state.wait[0]))
+                waits.append(bool(w.state.wait[0, 0]))
                 times.append(comm.now())
 
             body.gradient, body.apply, w.evaluate = gradient, apply, lambda *_, **__: None

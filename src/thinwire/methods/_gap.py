@@ -97,7 +97,7 @@ class GapReport(NamedTuple):
 
 
 class Wait(NamedTuple):
-    """What the ranks have found. A checkpoint has it as a vector.
+    """What the ranks have found. A checkpoint has its numbers.
 
     Attributes:
         is_on: whether each step waits for its own round.

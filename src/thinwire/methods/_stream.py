@@ -150,8 +150,9 @@ class Stream:
         self._method = method
         self._is_by_speed = is_by_speed
         self._theta = w.remember_model("theta", on_host=True)
-        nothing_found = torch.tensor(Wait(), dtype=torch.float64, device="cpu")
-        self._found = w.remember("wait", nothing_found, ranks="alike")
+        # As a matrix, since any vector that is as long as the model would count as one of weights.
+        nothing_found = torch.tensor([Wait()], dtype=torch.float64, device="cpu")
+        self._found = w.remember("wait", nothing_found, ranks="alike")[0]
         self._gap = Gap(self._found)
         self._steering = Steering(
             len(self._theta), method.min_steps, method.max_steps, method.signs, w.comm.simulated
