@@ -40,8 +40,8 @@ _FILE_NAME = re.compile(
 _PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z ]{0,20}PRIVATE KEY")
 
 # Each begins with fixed letters, which is many times faster to search than one choice of all.
-_TOKENS = [
-    re.compile(rf"{prefix}(?<![A-Za-z0-9+]{prefix}){rest}")
+_TOKENS = {
+    prefix: re.compile(rf"{prefix}(?<![A-Za-z0-9+]{prefix}){rest}")
     for prefix, rest in {
         "hf_": r"[A-Za-z0-9]{30}",
         "gh": r"[pousr]_[A-Za-z0-9]{30}",
@@ -57,7 +57,7 @@ _TOKENS = [
         "hooks": r"\.slack\.com/services/\w+/\w+/\w{16}",
         "discord": r"(app)?\.com/api/webhooks/\d+/[\w-]{30}",
     }.items()
-]
+}
 _TELEGRAM_TOKEN = re.compile(r":AA(?<=\d{8}:AA)[\w-]{30}")
 _LOGIN_IN_ADDRESS = re.compile(r"://[\w.%-]{0,64}:([^\s/@]{6,128})@\w")
 
@@ -81,14 +81,14 @@ _HINT = re.compile(
 _DIGEST_NAME = re.compile(r"rev(ision)?\b|commit|sha\d*\b|md5|hash|digest|checksum|(\b|_)(uu)?id\b")
 _WORD = re.compile(r"(?<![\w+/=-])[\w+/=-]{20,200}(?![\w+/=-])")
 
-_GIVES_VALUE = [
-    *(
-        re.compile(rf"""{word}[\\"'\]]{{0,3}}\s*[:=>]""")
-        for word in ("key", "token", "secret", "pass[a-z_]{0,7}", "pwd?", *_SERVICE.split("|"))
-    ),
-    re.compile("--password"),
-    re.compile(r"login\("),
-]
+_GIVES_VALUE = re.compile(
+    rf"""(key|token|secret|pass[a-z_]{{0,7}}|pwd?|{_SERVICE})[\\"'\]]{{0,3}}\s*[:=>]"""
+    r"|--password|login\("
+)
+_WORDS_OF_VALUE = ("key", "token", "secret", "pass", "pw", "login(")
+_WORDS_OF_VALUE += tuple(re.split(r"\W", word)[0].rstrip("_") for word in _SERVICE.split("|"))
+"""Each match of that pattern has one of these, which are found many times faster."""
+
 _NAME = r"(?<![\w.-])([\w.-]{2,80})"
 _IN_QUOTES = r"""(?:"([^"\n]{1,300})"|'([^'\n]{1,300})')"""
 _IN_JSON = re.compile(r'"([\w .-]{2,80})"\s*:\s*"([^"\n]{1,300})"')
@@ -114,28 +114,33 @@ _NO_VALUE = re.compile(
 )
 
 
-def is_key_file(path: Path, size: int, *, is_program: bool = False) -> bool:
+def is_key_file(
+    path: Path | str, size: int, *, is_program: bool = False, data: bytes | None = None
+) -> bool:
     """Whether a file must stay on its machine.
 
     Args:
         path: a regular file.
         size: its bytes.
         is_program: whether it is the run's code or settings, which the caller searches for tokens.
+        data: Its content, if the caller has read it.
     """
-    name = path.name.lower()
-    if not is_searched(path, size):
+    name = os.path.basename(path).lower()
+    if not is_searched(name, size):
         return name.endswith(".kdbx")
-    if size <= _MAX_OTHER and has_key_name(path):
+    if size <= _MAX_OTHER and _FILE_NAME.fullmatch(name):
         return True
-    text = text_of(path.read_bytes())
+    text = text_of(Path(path).read_bytes() if data is None else data)
+    if not text:
+        return False
     if size <= _MAX_OTHER and _PRIVATE_KEY.search(text):
         return True
     return (not is_program or suggests_secret(name)) and holds_secret(text, name)
 
 
-def is_searched(path: Path, size: int) -> bool:
+def is_searched(path: Path | str, size: int) -> bool:
     """Whether a file of this ending and size is searched for secrets."""
-    return size <= _MAX_SEARCHED.get(path.suffix.lower(), _MAX_OTHER)
+    return size <= _MAX_OTHER or size <= _MAX_SEARCHED.get(os.path.splitext(path)[1].lower(), 0)
 
 
 def has_key_name(path: Path) -> bool:
@@ -149,7 +154,9 @@ def holds_secret(text: str, file_name: str = "") -> bool:
     >>> holds_secret("DB_PASSWORD=made-up"), holds_secret("eos_token: reserved_special_250")
     (True, False)
     """
-    if any(form.search(text) for form in (*_TOKENS, _TELEGRAM_TOKEN, _PRIVATE_KEY)):
+    if any(form.search(text) for prefix, form in _TOKENS.items() if prefix in text):
+        return True
+    if _TELEGRAM_TOKEN.search(text) or _PRIVATE_KEY.search(text):
         return True
     if any(map(_is_value, _LOGIN_IN_ADDRESS.findall(text))) or _KAGGLE_FILE.match(text):
         return True
@@ -157,7 +164,8 @@ def holds_secret(text: str, file_name: str = "") -> bool:
     if _is_bare_secret(text, file_name):
         return True
     lower = text.lower()
-    if not any(form.search(lower) for form in _GIVES_VALUE):  # most files of a data set end here
+    # Most files of a data set end here.
+    if not (any(word in lower for word in _WORDS_OF_VALUE) and _GIVES_VALUE.search(lower)):
         return False
     secrets: dict[str, set[str]] = defaultdict(set)
     for name, value in _settings_in(text, file_name):
