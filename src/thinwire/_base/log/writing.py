@@ -8,7 +8,8 @@ import os
 import sys
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
 
 from thinwire._base.log.file import LogFile, Record, new_file
 from thinwire._base.log.quoting import chain_of, frames_of, quoted, traceback_of
@@ -32,6 +33,9 @@ _LIBRARIES = (
     "pytorch_lightning ultralytics keras"
 )
 _NAMED = "the terminal has named this file"
+
+_MAX_LIST = 15_000
+"""Characters. A record has room for no more, and a data set's names would fill the whole log."""
 
 # Not by `getLogger`: the script's configuration may neither get these records nor turn them off.
 logger = logging.Logger("thinwire.host", _OFF)
@@ -91,6 +95,20 @@ def path() -> str:
 def note(text: str) -> None:
     """Write thinwire's own words and figures."""
     _write(logging.INFO, lambda: text)
+
+
+def note_list(title: str, names: Iterable[str]) -> None:
+    """As `note`, with a line for each name. A long list gets a file, which the record names."""
+
+    def describe() -> str:
+        lines = "\n".join(name if name.isprintable() else repr(name) for name in names)
+        if len(lines) <= _MAX_LIST:
+            return f"{title}:\n{lines}"
+        file = new_file("list")
+        Path(file).write_text(f"{title}:\n{lines}\n", encoding="utf-8")
+        return f"{title} are listed in {file}"
+
+    _write(logging.INFO, describe)
 
 
 def detail(text: Callable[[], str]) -> None:
