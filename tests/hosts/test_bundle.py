@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from thinwire.errors import InputError
-from thinwire.hosts._files import bundle as _bundle
+from thinwire.hosts._files import contents
 from thinwire.hosts._files import selection as _selection
 from thinwire.hosts._files.bundle import make_bundle
 from thinwire.hosts._files.listing import listing
@@ -160,13 +160,11 @@ def test_a_yaml_file_names_files_and_gets_the_joiners_paths(project, encoding):
         {"c/run.yaml": text.encode(encoding), "c/base.yml": "vocabulary: near.txt\nx: c/run.yaml"}
     )
     bundle = make_bundle(["t.py", "--config", "c/run.yaml"])
-    assert sent(bundle) == ["a b.txt", "c/base.yml", "c/near.txt", "c/run.yaml", "net.py", "t.py"]
+    settings = ["c/base.yml", "c/near.txt", "c/run.yaml"]
+    assert sent(bundle) == ["a b.txt", *settings, "net.py", "out/old.bin", "t.py"]
     changed = {"train": "a b.txt", "again": "a b.txt", "output_dir": "out"}
     assert yaml.safe_load(content(bundle, "c/run.yaml")) == yaml.safe_load(text) | changed
-    assert bundle.remarks == [
-        "not sent (the run's output): out",
-        "not sent (the run's output; --send adds it): out/old.bin",
-    ]
+    assert bundle.remarks == ["not sent (the run's output): out"]
 
 
 def test_llama_factorys_data_sets_are_found_by_their_names(project):
@@ -293,7 +291,7 @@ def test_the_limits_refuse_before_anything_is_read(project, monkeypatch):
     folder = project({"t.py": "", "d/1": "", "d/2": "", "huge": ""})
     os.truncate(folder / "huge", _selection.MAX_BYTES + 1)
     with pytest.raises(
-        InputError, match=r"huge, there is too much.*200,000 files and 50.*--no-send"
+        InputError, match=r"huge, there is too much.*500,000 files and 50.*--no-send"
     ):
         make_bundle(["t.py", "huge"])
     assert make_bundle(["t.py", "huge"], files=False).files == []
@@ -524,13 +522,13 @@ def test_a_quantized_model_needs_bitsandbytes(project):
 
 
 def test_a_digest_is_kept_until_its_file_changes(project, monkeypatch):
-    monkeypatch.setattr(_bundle, "_COARSEST_TICK", -1)
+    monkeypatch.setattr(contents, "_COARSEST_TICK", -1)
     file = project({"a": "1"}) / "a"
-    first = _bundle.described("a", file)
-    assert _bundle.described("a", file).digest is first.digest
+    first = contents.described("a", file)
+    assert contents.described("a", file).digest is first.digest
     file.write_text("2")
     os.utime(file, (1, 1))
-    assert _bundle.described("a", file) == _bundle.described("a", b"2")
+    assert contents.described("a", file) == contents.described("a", b"2")
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -7,9 +7,11 @@ import socket
 import threading
 from dataclasses import replace
 from importlib import metadata
+from pathlib import Path
 
 import pytest
 
+from thinwire._base import log
 from thinwire._base.system import kind
 from thinwire._version import __version__
 from thinwire.errors import InputError
@@ -97,6 +99,25 @@ def test_files_arrive_in_a_folder_of_their_own_and_only_once(exchange):
     assert exchange.first == ["sending 4 files, 1.28 MB to b", "sending 1 file, 7 B to b"]
     assert (folder / "t.py").read_bytes() == b"print()"
     assert {path.name for path in folder.glob("[!.]*")} == {"checkpoint", "d", "empty", "t.py"}
+
+
+@pytest.mark.parametrize("count", [3, 1500])
+def test_small_and_large_files_arrive_in_any_order_and_each_is_in_the_log(exchange, count):
+    sizes = {1: sending.SMALL + 1, 2: sending.SMALL}
+    files = {f"d/{n % 7}/sample{n}": bytes([n % 256]) * sizes.get(n, n) for n in range(count)}
+    folder, _ = exchange(bundle_of(files))
+    text = Path(log.path()).read_text()
+    assert {name: (folder / name).read_bytes() for name in files} == files
+    if count > 3:
+        text = Path(text.partition("the files that b gets are listed in ")[2].strip()).read_text()
+    assert text.partition("the files that b gets:")[2].split() == list(files)
+
+
+def test_a_small_file_replaces_a_link_and_is_not_written_through_it(exchange, tmp_path):
+    folder, _ = exchange(bundle_of({"t.py": b"1"}))
+    (folder / "a").symlink_to(tmp_path / "outside")
+    exchange(bundle_of({"t.py": b"1", "a": b"2"}))
+    assert ((folder / "a").read_bytes(), (tmp_path / "outside").exists()) == (b"2", False)
 
 
 @pytest.mark.parametrize(("answer", "error"), [("y\n", ""), ("\n", "declined"), ("", "--yes")])

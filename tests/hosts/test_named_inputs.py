@@ -61,8 +61,8 @@ def test_a_word_that_is_no_input_sends_nothing_and_is_not_advised(project, code)
 
 
 def test_an_argument_chooses_the_part_of_a_folder_that_is_too_large(project, monkeypatch):
-    project({"t.py": "load(os.path.join('clips', args.set))", **CLIPS})
-    monkeypatch.setattr(_bundle, "_MAX_GUESSED_FILES", 1)
+    project({"t.py": "load(os.path.join('clips', args.set))", **dict.fromkeys(CLIPS, "1")})
+    monkeypatch.setattr(_bundle, "_MAX_GUESSED_BYTES", 1)
     assert data_of(for_ranks("--set", "b")) == {"clips/b/2.wav"}
 
 
@@ -77,7 +77,7 @@ def test_a_named_folder_keeps_its_secrets_and_the_limits(project, monkeypatch):
     bundle = for_ranks()
     assert (data_of(bundle), bundle.unsent) == (set(CLIPS), ["clips/kaggle.json"])
     assert for_ranks(files=False).files == []
-    monkeypatch.setattr(_bundle, "_MAX_GUESSED_FILES", 3)
+    monkeypatch.setattr(_bundle, "_MAX_GUESSED_BYTES", 1)
     bundle = for_ranks()
     assert (data_of(bundle), bundle.unsent) == (set(), ["clips"])
     assert data_of(for_ranks(send=["clips"])) == set(CLIPS)
@@ -183,9 +183,63 @@ def test_a_plain_project_is_listed_in_a_line_that_shows_an_odd_file(project):
 
 
 def test_no_line_calls_a_checkpoint_unsent_that_follows_on_demand(project):
-    project({"t.py": "", "out/checkpoint.pth": STATE, "out/log.txt": ""})
-    bundle = for_ranks("--output_dir", "out", "--resume", "out/checkpoint.pth")
+    project({"t.py": "", "out/5/checkpoint.pth": STATE, "out/log.txt": ""})
+    bundle = for_ranks("--output_dir", "out", "--resume", "out/5")
     assert (data_of(bundle), bundle.remarks) == (set(), [])
+
+
+@pytest.mark.parametrize("is_for_ranks", [True, False])
+@pytest.mark.parametrize(
+    ("arguments", "names"),
+    [
+        ("--dataset d/a.txt#80", "d/a.txt"),
+        ("--dataset=d/a.txt#80,b.json#9", "b.json d/a.txt"),
+        ("--x b.json:train", "b.json"),
+        ("--x b.json@0.5", "b.json"),
+        ("--x d/a.txt[:100]", "d/a.txt"),
+        ("--x d/*.txt::en", "d/a.txt"),
+        ("--x 0.7:d/a.txt+0.3:b.json", "b.json d/a.txt"),
+        ("--x train=b.json", "b.json"),
+        ("--x e#1/c.txt#5", "e#1/c.txt"),
+        ("--dataset d#80", "d/a.txt"),
+        ("--device d:0 --model org/name@main --x d/gone.txt#3", ""),
+        ("--data server:~/private.txt --x .env#1 kaggle.json:a", ""),
+    ],
+)
+def test_a_path_that_is_joined_to_more_is_sent(project, arguments, names, is_for_ranks):
+    files = ["t.py", "d/a.txt", "b.json", "e#1/c.txt", "../private.txt", ".env", "kaggle.json"]
+    project(dict.fromkeys(files, ""))
+    bundle = make_bundle(["t.py", *arguments.split()], for_ranks=is_for_ranks)
+    assert (data_of(bundle), bundle.command[1:]) == (set(names.split()), arguments.split())
+
+
+def test_a_joined_path_is_rewritten_for_the_joiner_and_a_sentence_names_nothing(project):
+    folder = project({"t.py": "", "a.txt": "", "b.txt": "", "c.txt": "", **OTHERS})
+    project({"c.yaml": f"data: 0.5 {folder}/b.txt 0.5 c.txt\nprompt: read notes.txt or letters"})
+    bundle = for_ranks("c.yaml", f"--dataset={folder}/a.txt#80")
+    assert (data_of(bundle), bundle.command[-1]) == (
+        {"a.txt", "b.txt", "c.txt"},
+        "--dataset=a.txt#80",
+    )
+    [settings] = [source for source in bundle.sources if isinstance(source, bytes)]
+    assert b'data: "0.5 b.txt 0.5 c.txt"' in settings
+
+
+@pytest.mark.parametrize("key", ["checkpoint_dir", "cache_dir", "output_dir"])
+def test_a_named_file_beats_the_guess_about_its_folder_and_goes_alone(project, key):
+    project(dict.fromkeys(["t.py", "base/tokenizer.model", "base/z.txt", "base/kaggle.json"], ""))
+    project({"c.yaml": f"tokenizer: {{path: base/tokenizer.model}}\n{key}: base"})
+    project({"index.csv": "base/tokenizer.model\nbase/z.txt"})
+    bundle = for_ranks("c.yaml", "index.csv", "base/kaggle.json")
+    assert data_of(bundle) == {"base/tokenizer.model"}
+    assert for_ranks("c.yaml", files=False).files == []
+
+
+def test_a_named_folder_goes_from_a_folder_that_may_be_no_output(project):
+    project({"t.py": "", "w/set/a/1.txt": "", "w/other": "", "w/5/last.pt": STATE})
+    words = ["--data", "w/set", "--resume", "w/5"]
+    assert data_of(for_ranks(*words, "--work_dir", "w")) == {"w/set/a/1.txt"}
+    assert data_of(for_ranks(*words, "--output_dir", "w")) == set()
 
 
 def test_no_line_calls_a_checkpoints_settings_unsent_which_follow_with_it(project):

@@ -22,7 +22,9 @@ from thinwire.hosts._messages import Alive, End, Logged, Message, Note, Offer
 
 M = TypeVar("M", bound=Message)
 
-MAX_MESSAGE = 64 << 20
+MAX_MESSAGE = 256 << 20
+"""An offer of as many files as may be sent fits, with names of 400 letters."""
+
 PIECE = 1 << 18
 
 PATIENCE = 90.0

@@ -5,16 +5,15 @@ from __future__ import annotations
 import contextlib
 import functools
 import glob
-import hashlib
 import json
 import os
 import re
 import sys
-import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from thinwire._base.collecting import long_lived
 from thinwire._base.observing import tell
 from thinwire._base.printing import printable
 from thinwire._base.secrets import holds_secret, is_secret_argument, suggests_secret, text_of
@@ -22,23 +21,25 @@ from thinwire._base.system.shell import command_line
 from thinwire.errors import InputError
 from thinwire.hosts._files.checkpoints import holds, is_checkpoint, is_weights
 from thinwire.hosts._files.companions import OPENED_UNSEEN, SAMPLE, with_companions
+from thinwire.hosts._files.contents import described
 from thinwire.hosts._files.imports import Imports, is_importable_from
 from thinwire.hosts._files.interfaces import trains_itself
 from thinwire.hosts._files.leftovers import ESCAPES
 from thinwire.hosts._files.listing import some
-from thinwire.hosts._files.mentions import named_in_code, named_in_tables
+from thinwire.hosts._files.mentions import named_in_code
 from thinwire.hosts._files.named import inputs_named, labels_beside
 from thinwire.hosts._files.packages import packages_of
 from thinwire.hosts._files.remarks import Remarks, may_read_more, remarks_on
 from thinwire.hosts._files.selection import (
-    MAX_FILES,
     OUTPUT_FOLDER,
+    Candidate,
     Selection,
     is_data,
     is_output_folder,
     is_text,
 )
 from thinwire.hosts._files.settings_files import is_settings, rewritten
+from thinwire.hosts._files.tables import Tables
 from thinwire.hosts._files.uses import Uses
 from thinwire.hosts._messages import File, Package
 from thinwire.run.program import Program
@@ -67,15 +68,18 @@ _TRACKER_KEY = re.compile(r"report[-_]to|log[-_]with|logger|tracker")
 _QUANTIZED = re.compile(r"BitsAndBytes|load_in_[48]bit|quantization_bit|bnb[-_]|adamw?_8bit|paged_")
 """Transformers imports bitsandbytes for these, and the script doesn't."""
 
-_SLOW_BYTES, _SLOW_FILES = 10**9, 20_000
+_SLOW_BYTES = 10**9
 
 _MAX_GUESSED_BYTES = 2 * 10**9
-_MAX_GUESSED_FILES = 100_000
 """What a folder may have that only the code names. A string may name it by chance, and a larger one
 takes a slow link so long that the user should decide."""
 
-_COARSEST_TICK = 2.0
-"""Seconds between two times that FAT can store."""
+_SMALL_CHECKPOINT = 10**6
+"""Bytes up to which it isn't worth opening a file to see whether it is a checkpoint."""
+
+_JOINS = re.compile(r"[#:@=;|+?\[\]]+")
+_MAX_PARTS = 12
+"""What joins a path to more, as in a.json#400 or train=a.json, and a value's most parts."""
 
 _MAX_MET_SETTINGS = 1 << 18
 """Bytes of all settings files together that are read although no argument names them."""
@@ -128,6 +132,14 @@ class Bundle:
         """The folder here that a joiner's folder stands for."""
         return Selection(Path.cwd(), self.working_folder).top
 
+    def is_intact(self) -> bool:
+        """Whether its files can still be sent as they are listed. That is found out much sooner
+        than whether there are further ones."""
+        try:
+            return list(map(described, (x.name for x in self.files), self.sources)) == self.files
+        except OSError:
+            return False
+
 
 def make_bundle(
     command: Sequence[str],
@@ -164,15 +176,16 @@ def make_bundle(
     if odd := [word for word in command if not is_text(word)]:
         raise InputError(f"the argument {odd[0]!r} is not valid text, so it can't be sent")
     try:
-        collector = _Collector(Selection(Path.cwd()), files, is_early, for_ranks)
-        return collector.collect(command, options, send, out, read, written)
+        collector = _Collector(files, is_early, for_ranks)
+        with long_lived():  # or the collector of garbage would search all files again and again
+            return collector.collect(command, options, send, out, read, written)
     except OSError as error:
         raise InputError(f"{error.filename} can't be read to be sent: {error.strerror}") from None
 
 
 def check_at_start(send: Sequence[str]) -> None:
     """Raise an InputError if something of `send` is missing, or is never sent."""
-    collector = _Collector(Selection(Path.cwd()), with_files=True, is_early=True)
+    collector = _Collector(with_files=True, is_early=True)
     for text in send:
         if not re.search("[*?]", text):  # the script may yet make a pattern's files
             collector.check_asked(text)
@@ -183,18 +196,19 @@ def refuse_secrets(command: Sequence[str], send: Sequence[str], follows_imports:
 
     Without `follows_imports`, only the script, its arguments and their settings are searched.
     """
-    collector = _Collector(Selection(Path.cwd()), with_files=True, is_early=True)
+    collector = _Collector(with_files=True, is_early=True)
     with contextlib.suppress(OSError):  # the list will name that file
         collector.check_program(command, send, follows_imports)
 
 
 class _Collector:
-    def __init__(
-        self, selection: Selection, with_files: bool, is_early: bool, for_ranks: bool = False
-    ):
+    def __init__(self, with_files: bool, is_early: bool, for_ranks: bool = False):
+        selection = Selection(Path.cwd(), is_brief=True)
+        self._tables = Tables(selection)
         self._is_early = is_early
         self._for_ranks = for_ranks
         selection.leaves_checkpoints = for_ranks
+        self._keeps_weights = functools.cache(self._has_unsent_weights)
         self._uses = Uses()
         self._places: list[Path] = []
         self._selection, self._root, self._with_files = selection, selection.root, with_files
@@ -251,16 +265,17 @@ class _Collector:
         self._is_named = False
         self._add_hydras_settings()
         # The JSON files of a folder are mostly its samples' labels.
-        self._follow([file for file in selection.files.values() if file.suffix != ".json"])
+        self._follow([file for file in selection.files.values() if not file.name.endswith(".json")])
         if read and not self._is_early:
             self._add_read(read)
         if self._for_ranks:
             self._add_named(command[len(program) :])
         named = named_in_code(self._imports.texts, selection)
         self._add_package_data(named)
+        named = self._unsent(named)
         self._refuse_secrets(filter(self._is_sent, self._program_files()), send)
         names = sorted(selection.files)
-        if selection.size > _SLOW_BYTES or len(names) > _SLOW_FILES:
+        if selection.size > _SLOW_BYTES:
             tell(f"reading {len(names):,} files, {format_size(selection.size)}, for their digests")
         sources = [self._rewritten.get(selection.files[n]) or selection.files[n] for n in names]
         remarks = Remarks([], [], []) if self._is_early else self._remarks(named, set(written))
@@ -268,7 +283,7 @@ class _Collector:
         return Bundle(
             command=words,
             options=options,
-            files=list(map(described, names, sources)),
+            files=list(map(described, names, sources, map(selection.statuses.get, names))),
             sources=sources,
             packages=self._packages(command),
             remarks=remarks.lines,
@@ -281,7 +296,8 @@ class _Collector:
             outside=remarks.outside,
             places=[*self._asked, *self._places],
             is_early=self._is_early,
-            may_grow=self._is_early and may_read_more(selection, [*named, *self._doubtful]),
+            may_grow=self._is_early
+            and may_read_more(selection, self._tables, [*named, *self._doubtful]),
             trains_itself=trains_here,
         )
 
@@ -290,16 +306,24 @@ class _Collector:
         imports = self._imports
         if self._for_ranks:
             inputs = [(text, file) for text, file in imports.texts if self._uses.may_be_input(text)]
-            named = [x for x in named_in_code(inputs, self._selection) if not self._follows(x)]
+            named = self._unsent(named_in_code(inputs, self._selection))
+            named = [path for path in named if not self._follows(path)]
             self._selection.deferred.update(filter(self._follows, self._selection.left_out))
         elif imports.outputs and named:
             inputs = [text for text in imports.texts if text not in imports.outputs]
-            named = named_in_code(inputs, self._selection)
-        missed = [path for path in named if written.isdisjoint([path, *path.parents])]
-        return remarks_on(self._selection, missed, self._doubtful)
+            named = self._unsent(named_in_code(inputs, self._selection))
+        if written:
+            named = [path for path in named if written.isdisjoint([path, *path.parents])]
+        return remarks_on(self._selection, self._tables, named, self._doubtful)
+
+    def _unsent(self, paths: Iterable[Path]) -> list[Path]:
+        sent = set(self._selection.files.values())
+        return [path for path in paths if path not in sent]
 
     def _follows(self, path: Path) -> bool:
         """Whether a joiner gets it on demand."""
+        if path in self._selection.read:  # it was meant to go ahead, but there were too many
+            return False
         if not path.is_relative_to(self._selection.top) or self._selection.is_private(path):
             return False
         if os.path.isdir(path):
@@ -310,8 +334,10 @@ class _Collector:
             return True
         # So do the files beside weights that are left out, such as a checkpoint's settings.
         is_inner = self._root in path.parent.parents and path in self._selection.left_out
-        siblings = path.parent.glob("*") if is_inner else ()
-        return any(is_weights(file) and self._selection.why_not(file) for file in siblings)
+        return is_inner and self._keeps_weights(path.parent)
+
+    def _has_unsent_weights(self, folder: Path) -> bool:
+        return any(is_weights(file) and self._selection.why_not(file) for file in folder.glob("*"))
 
     def check_asked(self, text: str) -> None:
         for path in self._demanded(text):
@@ -347,8 +373,9 @@ class _Collector:
         demanded = dict(self._asked)
         if (script := selection.absolute(program)) in self._imports.files:
             demanded[script] = program
+        selection.add_files(demanded)
         for path, given in demanded.items():
-            if not (reason := selection.add(path)):
+            if not (reason := selection.left_out.get(path)):
                 self._read_inside(path)
             elif not selection.send_adds(path):
                 raise self._never_sent(given, path)
@@ -358,8 +385,8 @@ class _Collector:
     def _add_inputs(self) -> None:
         self._selection.program.update(self._imports.imported - self._imports.plain)
         taken = set(self._selection.files.values())
-        for path in [*self._inputs, *(file for file in self._imports.files if file not in taken)]:
-            self._selection.add(path)
+        modules = [file for file in self._imports.files if file not in taken]
+        self._selection.add_files([*self._inputs, *modules])
         self._needed.update(self._inputs, self._imports.imported)
         self._inputs.clear()
 
@@ -383,7 +410,8 @@ class _Collector:
 
     def _add_read(self, read: Sequence[Path]) -> None:
         selection = self._selection
-        files = with_companions(read, named_in_code(self._imports.texts, selection), selection)
+        named = named_in_code(self._imports.texts, selection)
+        files = with_companions(read, named, selection, self._tables)
         selection.read.update(files)
         selection.add_files(files)
         files = [file for file in files if file not in selection.left_out]
@@ -397,57 +425,41 @@ class _Collector:
         selection = self._selection
         files, folders = inputs_named(self._imports, self._uses, arguments, selection)
         # Settings first, since they name the output folder. Only then can it be left out.
-        self._follow([x for x in files if x.suffix != ".py" and self._is_few(x, files)])
-        with self._unless_too_much():
-            selection.read.update(files)
-            selection.add_files(files)
+        settings = [x for x in files if is_settings(x) and not selection.why_not(x)]
+        # The JSON files that a pattern matches are samples, and no settings.
+        self._follow([x for x in settings if x.suffix != ".json" or len(files) < 100])
+        selection.read.update(files)
+        self._add_guess(selection.candidates(files))
         for file in files:
-            if file.suffix == ".py" and file not in selection.left_out:
+            if file.name.endswith(".py") and file not in selection.left_out:
                 self._read_inside(file)
         self._add_inputs()
         folders += labels_beside(self._needed)
-        for folder in sorted(folders, key=lambda path: -len(path.parts)):
-            self._add_guessed(folder)
-        listed = named_in_tables(list(selection.files.values()), selection)
-        with self._unless_too_much():
-            # Any text may mention a file that lies beside the script.
-            files = [x for x in listed if x.parent != self._root or SAMPLE.fullmatch(x.name)]
-            selection.add_files([x for x in files if selection.top in x.parents])
+        places = set(self._places)
+        for folder in sorted(dict.fromkeys(folders), key=lambda path: -len(path.parts)):
+            if folder not in places and not selection.why_not(folder):
+                if self._uses.writes_to(folder):
+                    selection.saved_to.add(folder)
+                self._add_guess(_unless_large(selection.candidates([folder])))
+        rows = self._unsent(self._tables.named_by(list(selection.files.values())))
+        # Any text may mention a file that lies beside the script.
+        beside = len(self._root.parts) + 1
+        rows = [
+            x
+            for x in rows
+            if len(x.parts) > beside or x.parent != self._root or SAMPLE.fullmatch(x.name)
+        ]
+        self._add_guess(selection.candidates(filter(selection.holds, rows)))
 
-    def _is_few(self, file: Path, files: Sequence[Path]) -> bool:
-        """The JSON files that a pattern matches are samples, and no settings."""
-        return not self._selection.why_not(file) and (file.suffix != ".json" or len(files) < 100)
-
-    def _add_guessed(self, folder: Path) -> None:
-        if self._selection.why_not(folder) or folder in self._places:
-            return
-        if self._uses.writes_to(folder):
-            self._selection.saved_to.add(folder)
-        size = 0
-        count = 0
-        for parent, _, names in os.walk(folder):
-            files = [Path(parent, name) for name in names]
-            count += len(files)
-            size += sum(x.stat().st_size for x in files if x.is_file() and not is_checkpoint(x))
-            if size > _MAX_GUESSED_BYTES or count > _MAX_GUESSED_FILES:
-                return
-        with self._unless_too_much():
-            self._selection.add(folder)
-
-    @contextlib.contextmanager
-    def _unless_too_much(self) -> Iterator[None]:
+    def _add_guess(self, candidates: Iterable[Candidate]) -> None:
         """A guess must not stop the run. The list then names its files as not sent."""
-        selection = self._selection
-        files = dict(selection.files)
-        size = selection.size
+        left_out = self._selection.left_out
+        known = len(left_out)
         try:
-            yield
-            for name in selection.files.keys() - files.keys():
-                if not os.access(selection.files[name], os.R_OK):
-                    raise PermissionError
+            self._selection.take(map(_readable, candidates))
         except (InputError, OSError):
-            selection.files = files
-            selection.size = size
+            while len(left_out) > known:
+                left_out.popitem()
 
     def _is_near(self, folder: Path) -> bool:
         """Whether a folder above the working folder may be the project's."""
@@ -487,7 +499,8 @@ class _Collector:
     def _add_package_data(self, named: Sequence[Path]) -> None:
         packages = {file.parent for file in self._imports.files if file.name == "__init__.py"}
         packages.difference_update(self._roots)
-        self._selection.add_files([p for p in named if p.parent in packages and p.is_file()])
+        data = [path for path in self._unsent(named) if path.parent in packages] if packages else []
+        self._selection.add_files(filter(Path.is_file, data))
 
     def _packages(self, command: Sequence[str]) -> list[Package]:
         imports = self._imports
@@ -597,12 +610,49 @@ class _Collector:
             self._value(key, f"./{below[1]}", file)
         elif "," in text:
             return ",".join(self._value(key, part, file) for part in text.split(","))
-        elif re.fullmatch(r"\w+(\.\w+)*[.:]\w+", text):  # a class, as in Lightning's class_path
-            self._imports.read_module(text.replace(":", "."), self._roots, required=False)
-        elif re.match(r"(~|\.\.|\w:)?[/\\]", text) and _could_be_made(path):
-            self._places.append(path)
-            return self._translated(text, path)
+        else:
+            # A class, as in Lightning's class_path.
+            is_class = bool(re.fullmatch(r"\w+(\.\w+)*[.:]\w+", text)) and (
+                self._imports.read_module(text.replace(":", "."), self._roots, required=False)
+            )
+            if (joined := self._joined_paths(key, text, file, is_class)) is not None:
+                return joined
+            if re.match(r"(~|\.\.|\w:)?[/\\]", text) and _could_be_made(path):
+                self._places.append(path)
+                return self._translated(text, path)
         return text
+
+    def _joined_paths(self, key: str, text: str, file: Path | None, is_class: bool) -> str | None:
+        """As `_value`, for the paths in a value such as a.json#400. None if it has none."""
+        selection = self._selection
+        is_place = _PLACE.search(key) is not None
+        # Under another key, a text with spaces is a sentence.
+        joins = list(re.finditer(_JOINS.pattern + r"| +" * is_place, text))
+        if not 0 < len(joins) < _MAX_PARTS:
+            return None
+
+        def is_path(start: int, end: int) -> bool:
+            part = text[start:end]
+            if not re.search(r"\w", part) or (start, end) == (0, len(text)):
+                return False
+            path = selection.absolute(part)
+            if start and not selection.holds(path):  # as in server:/data, which isn't this host's
+                return False
+            if os.path.isdir(path):  # a word may name one by chance, as in cuda:0
+                is_word = not re.search(r"[/\\]", part)
+                return not is_word or (is_place and not is_class and " " not in text)
+            is_beside = file is not None and os.path.isfile(file.parent / part)
+            return is_beside or os.path.isfile(path) or bool(selection.matches(path))
+
+        ends = [len(text), *(join.start() for join in reversed(joins))]
+        translated = ""
+        done = 0
+        for start in (0, *(join.end() for join in joins)):
+            # The longest first, since a name may have such a sign in it.
+            if start >= done and (end := next((x for x in ends if is_path(start, x)), 0)):
+                translated += text[done:start] + self._value(key, text[start:end], file)
+                done = end
+        return translated + text[done:] if done else None
 
     def _is_only_result(self, key: str, path: Path) -> bool:
         """Whether the ranks need none of what they write to here, except for a checkpoint."""
@@ -614,8 +664,9 @@ class _Collector:
         self._places.append(path)
         self._written.append(path if os.path.isdir(path) else path.parent)
         is_asked = any(asked.is_relative_to(path) for asked in self._asked)
-        if self._is_named and (_is_output(key, [_OUTPUT]) or not is_asked):
-            selection.add_output(path)
+        is_guess = not _is_output(key, [_OUTPUT])
+        if self._is_named and not (is_guess and is_asked):
+            selection.add_output(path, is_guess)
         # The ranks of `run` get their checkpoints on demand, so the line would mislead.
         if is_data(path) and selection.why_not(path) and not self._for_ranks:
             self._inputs[path] = None  # only to be named among what is not sent
@@ -629,14 +680,14 @@ class _Collector:
         if file is not None and not is_place and not re.search(r"\w", text):  # punctuation
             return []
 
-        top = self._selection.top
+        asked = self._selection.asked
 
         def is_meant(path: Path) -> bool:
-            if not self._selection.asked.isdisjoint([path, *path.parents]):
+            if asked and (path in asked or not asked.isdisjoint(path.parents)):
                 return True
             if file is None:
                 return path != self._root or is_place or len(key.strip("-=")) <= 1
-            if path == self._root or not (self._is_named or path.is_relative_to(top)):
+            if path == self._root or not (self._is_named or self._selection.holds(path)):
                 return False
             return is_place or re.search(r"[/\\.]", text) is not None
 
@@ -668,7 +719,9 @@ class _Collector:
     def _take(self, paths: Sequence[Path]) -> None:
         for path in paths:
             self._inputs[path] = None
-            if path.is_file() and not self._selection.why_not(path):
+            self._selection.note_named(path)
+            is_read = path.name.endswith(".py") or is_settings(path)
+            if is_read and path.is_file() and not self._selection.why_not(path):
                 self._read_inside(path)
 
     def _translated(self, text: str, path: Path) -> str:
@@ -689,7 +742,7 @@ class _Collector:
         if self._imports.names.isdisjoint(["mkdir", "makedirs"]):
             heads = (re.match(r"(\./)?(\w[\w/-]*)/", text) for text, _ in self._imports.texts)
             for path in [*named, *(self._root / head[2] for head in heads if head)]:
-                if self._root in path.parents and os.path.isdir(path):
+                if os.path.isdir(path) and self._root in path.parents:
                     is_output = OUTPUT_FOLDER.fullmatch(path.name) or not glob.glob(
                         "*", root_dir=path
                     )
@@ -719,6 +772,23 @@ class _Collector:
             "get. Take it from an environment variable such as HF_TOKEN, since variables are not "
             f"sent. Or {other_way}"
         )
+
+
+def _unless_large(candidates: Iterable[Candidate]) -> Iterator[Candidate]:
+    """Raises an InputError beyond the size of a folder that only the code names."""
+    size = 0
+    for candidate in candidates:
+        if candidate.status.st_size <= _SMALL_CHECKPOINT or not is_checkpoint(candidate.path):
+            size += candidate.status.st_size
+        if size > _MAX_GUESSED_BYTES:
+            raise InputError(f"with {candidate.path}, the folder needs --send")
+        yield candidate
+
+
+def _readable(candidate: Candidate) -> Candidate:
+    if not os.access(candidate.path, os.R_OK):
+        raise InputError(f"{candidate.path} can't be read")
+    return candidate
 
 
 @functools.lru_cache(maxsize=1024)
@@ -753,21 +823,3 @@ def _without_outputs(notebook: Path) -> bytes | None:
                 cell["outputs"] = []
         return json.dumps(content).encode()
     return None
-
-
-def described(name: str, source: Path | bytes) -> File:
-    """A file with its digest. One that hasn't changed since the last call is not read again."""
-    if isinstance(source, bytes):
-        return File(name, len(source), hashlib.sha256(source).hexdigest())
-    status = source.stat()
-    # A second change within one tick of the file system's clock would leave these times equal.
-    is_settled = time.time() - max(status.st_mtime, status.st_ctime) > _COARSEST_TICK
-    state = status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
-    return File(name, *(_digest if is_settled else _digest.__wrapped__)(str(source), state))
-
-
-@functools.lru_cache(maxsize=2 * MAX_FILES)
-def _digest(path: str, _state: tuple[int, ...]) -> tuple[int, str]:
-    with open(path, "rb") as stream:
-        digest = hashlib.file_digest(stream, "sha256").hexdigest()
-        return stream.tell(), digest

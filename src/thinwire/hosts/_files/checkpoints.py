@@ -6,7 +6,7 @@ import contextlib
 import os
 import re
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from thinwire.run._unedited._requests import CHECKPOINT_NAME, WEIGHTS
@@ -19,6 +19,9 @@ _NUMBERED = re.compile(r"(.*(checkpoint|ckpt|epoch|step|iter|version).*)?\d.*", 
 _MAX_FILES = 20
 """Files that are looked at in a folder which may be one checkpoint."""
 
+MAX_CHECKPOINTS = 500
+"""More files in one folder are samples, whatever their names are."""
+
 _KEY_OF_STATE = re.compile(rb"param_groups|state_dict|[.\0\"](weight|bias)")
 _HEAD = 4096
 """The formats of torch and safetensors begin with their keys."""
@@ -26,7 +29,7 @@ _HEAD = 4096
 
 def is_weights(file: Path) -> bool:
     """Whether a file's name is that of saved weights. Three of the endings mostly mean data."""
-    if file.suffix in (".bin", ".pkl", ".tar") and not file.name.endswith(".pth.tar"):
+    if file.name.endswith((".bin", ".pkl", ".tar")) and not file.name.endswith(".pth.tar"):
         return CHECKPOINT_NAME.search(file.name) is not None
     return WEIGHTS.search(file.name) is not None
 
@@ -43,6 +46,16 @@ def is_checkpoint(path: Path) -> bool:
         return False
     # The shards of a pretrained model belong together, and libraries open them in native code.
     return not (path.suffix in (".safetensors", ".bin") and (path.parent / "config.json").exists())
+
+
+def checkpoints_among(folder: Path, names: Iterable[str]) -> set[str]:
+    """Those of a folder's files that seem to be checkpoints. Of many samples, few are opened."""
+    weights = list(filter(WEIGHTS.search, names))
+    if len(weights) > MAX_CHECKPOINTS:
+        probes = weights[:: len(weights) // _MAX_FILES]
+        if not any(_is_state(folder / name) for name in probes):
+            weights = list(filter(CHECKPOINT_NAME.search, weights))
+    return {name for name in weights if is_checkpoint(folder / name)}
 
 
 def _is_state(file: Path) -> bool:

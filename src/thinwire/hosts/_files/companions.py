@@ -11,8 +11,8 @@ import re
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from thinwire.hosts._files.mentions import named_in_tables
-from thinwire.hosts._files.selection import Selection
+from thinwire.hosts._files.selection import Selection, lies_in
+from thinwire.hosts._files.tables import Tables
 
 _SAVED_TOGETHER = re.compile(
     r".*(\.(safetensors|arrow|model|spm|mdb)|-ubyte)|(tokenizer|vocab)\.json|(vocab|merges)\.txt"
@@ -28,7 +28,7 @@ SAMPLE = re.compile(
 
 
 def with_companions(
-    read: Iterable[Path], named: Sequence[Path], selection: Selection
+    read: Iterable[Path], named: Sequence[Path], selection: Selection, tables: Tables
 ) -> list[Path]:
     """The files of the working folder that a joiner needs to get as far as the first host has.
 
@@ -36,11 +36,12 @@ def with_companions(
         read: the files that the script has opened, and the folders that it has listed.
         named: the paths that strings in its code name.
         selection: gives the working folder.
+        tables: Reads the tables among the files.
     """
     root = selection.root
 
     def own(paths: Iterable[Path]) -> list[Path]:
-        inside = (path for path in paths if path != root and path.is_relative_to(root))
+        inside = (path for path in paths if path != root and lies_in(path, root))
         return [path for path in dict.fromkeys(inside) if not selection.is_installed(path)]
 
     def top(path: Path) -> str:
@@ -67,12 +68,15 @@ def with_companions(
             if is_needed or _SAVED_TOGETHER.fullmatch(file.name):
                 files.append(file)
     files += (path for path in named if OPENED_UNSEEN.fullmatch(path.name) and path.is_file())
-    files += own(file for file in named_in_tables(data, selection) if SAMPLE.fullmatch(file.name))
+    rows = own(tables.named_by(data))
+    # If the script has opened one of a table's files, a joiner may draw any other of that type.
+    types = {file.suffix for file in set(rows).intersection(data) if file.parent != root}
+    files += (file for file in rows if SAMPLE.fullmatch(file.name) or file.suffix in types)
     return list(dict.fromkeys(files))
 
 
 def _source_of(path: Path) -> Path:
     """From its second import on, Python opens a module's cache and not its source."""
-    if path.parent.name != "__pycache__":
+    if path.parts[-2] != "__pycache__":
         return path
     return path.parent.with_name(f"{path.name.partition('.')[0]}.py")

@@ -25,7 +25,8 @@ from thinwire._base.observing import one_line
 from thinwire._base.printing import say
 from thinwire._base.system.signals import describe_exit
 from thinwire.errors import InputError
-from thinwire.hosts._files.bundle import Bundle, described, make_bundle
+from thinwire.hosts._files.bundle import Bundle, make_bundle
+from thinwire.hosts._files.contents import described
 from thinwire.hosts._files.databases import DATABASE, LOGS
 from thinwire.hosts._files.leftovers import digest_of
 from thinwire.hosts._files.named import named_by

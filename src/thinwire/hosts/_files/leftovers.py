@@ -33,10 +33,14 @@ ESCAPES = re.compile(r"^/|^\w:|[\\\0]|(^|/)\.\.(/|$)")
 _NOT_READ = re.compile(r"\.set-aside|\.thinwire-.*|\.partial-.*|__pycache__")
 
 
-def digest_of(path: Path) -> str:
+def digest_of(path: Path | str) -> str:
     """A file's SHA-256."""
-    with path.open("rb") as stream:
-        return hashlib.file_digest(stream, "sha256").hexdigest()
+    digest = hashlib.sha256()
+    # `hashlib.file_digest` would clear a large buffer for each small file.
+    with open(path, "rb", buffering=0) as stream:
+        while piece := stream.read(1 << 16):
+            digest.update(piece)
+    return digest.hexdigest()
 
 
 def _digest_of_model(checkpoint: Path) -> str:
@@ -51,10 +55,11 @@ def leftovers_in(folder: Path, sent: Sequence[File], spared: Iterable[str] = ())
 
 
 def _unsent(folder: Path, prefix: str, sent: set[str]) -> Iterator[File]:
-    for path in sorted(folder.iterdir()):
-        name = prefix + path.name
+    for entry in sorted(entry for entry in os.listdir(folder) if prefix + entry not in sent):
+        path = folder / entry
+        name = prefix + entry
         # A link is the user's own way to provide data.
-        if name in sent or _NOT_READ.fullmatch(path.name) or path.is_symlink() or not is_text(name):
+        if _NOT_READ.fullmatch(path.name) or path.is_symlink() or not is_text(name):
             continue
         if has_key_name(path) and path.is_file():  # never sent, so it is this PC's own
             continue

@@ -4,10 +4,16 @@ from __future__ import annotations
 
 import os
 import re
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence, Set
 from pathlib import Path
 
-from thinwire.hosts._files.checkpoints import is_checkpoint, is_weights
+from thinwire.hosts._files.checkpoints import (
+    MAX_CHECKPOINTS,
+    checkpoints_among,
+    is_checkpoint,
+    is_weights,
+)
 from thinwire.hosts._files.companions import OPENED_UNSEEN
 from thinwire.hosts._files.imports import Imports
 from thinwire.hosts._files.mentions import named_in_code
@@ -36,7 +42,7 @@ def named_by(command: Sequence[str], files: Set[Path]) -> list[Path]:
         return last in names or "*" in last or "?" in last
 
     texts = [(text, file) for own in _texts(command) for text, file in own if may_lead_there(text)]
-    return [path for path in _inside(texts, Selection(Path.cwd())) if path in files]
+    return [path for path in _inside(texts, Selection(Path.cwd(), is_brief=True)) if path in files]
 
 
 def inputs_named(
@@ -60,32 +66,43 @@ def inputs_named(
         if x.isidentifier() and not os.path.exists(x)
     ]
     # One that knows no output folder, since the script may keep its progress there.
-    anywhere = Selection(selection.root)
-    anywhere.top = selection.top
+    anywhere = selection.without_outputs()
     paths = _inside(texts, anywhere)
     guessed += [*texts, *((text, file) for text, file in imports.texts if "*" in text)]
     paths += [path for path in _inside(guessed, anywhere) if _STATE.fullmatch(path.name)]
-    only_read = {re.split(r"[/\\]", text)[-1] for text in uses.read - uses.written}
-
-    def is_input(file: Path) -> bool:
-        # Weights may be the last run's result. A joiner gets those that its script opens.
-        if not is_weights(file) or file.name in only_read:
-            return True
-        is_saved = file.parent == selection.root or file.name in uses.written
-        return not (is_saved or is_checkpoint(file) or is_checkpoint(file.parent))
-
     code = {folder for file in imports.files for folder in file.parents}
     # A package isn't sent whole for its name, but a library may load a tokenizer from it.
     beside_code = [file for path in paths if path in code for file in sorted(path.glob("*"))]
     paths += [file for file in beside_code if OPENED_UNSEEN.fullmatch(file.name)]
-    files = [path for path in paths if path.is_file() and is_input(path)]
+    paths = list(dict.fromkeys(paths))
+    files = _without_results([x for x in paths if not anywhere.is_folder(x)], uses, selection.root)
     folders = []
-    for folder in (path for path in paths if path.is_dir() and path not in code):
+    for folder in (path for path in paths if anywhere.is_folder(path) and path not in code):
         if "cache" in folder.name or any(os.path.exists(folder / x) for x in _SAVED_DATA_SET):
             files += filter(Path.is_file, sorted(folder.rglob("*")))
         elif not _is_output(folder, uses):
             folders.append(folder)
     return files, folders
+
+
+def _without_results(files: list[Path], uses: Uses, root: Path) -> list[Path]:
+    """Weights may be the last run's result. A joiner gets those that its script opens."""
+    only_read = {re.split(r"[/\\]", text)[-1] for text in uses.read - uses.written}
+    weights: dict[str, list[str]] = defaultdict(list)
+    for file in files:
+        if is_weights(file) and file.name not in only_read:
+            weights[str(file).removesuffix(file.name)].append(file.name)
+    results: set[Path] = set()
+    for place, names in weights.items():
+        folder = Path(place)
+        if len(names) > MAX_CHECKPOINTS and not uses.writes_to(folder):
+            saved = uses.written.intersection(names)
+        elif folder == root or is_checkpoint(folder):
+            saved = set(names)
+        else:
+            saved = uses.written.intersection(names) | checkpoints_among(folder, names)
+        results.update(folder / name for name in saved)
+    return [file for file in files if file not in results]
 
 
 def _is_output(folder: Path, uses: Uses) -> bool:
@@ -97,7 +114,8 @@ def _is_output(folder: Path, uses: Uses) -> bool:
 
 def labels_beside(paths: Iterable[Path]) -> list[Path]:
     """YOLO's settings name the folders of images, and it finds their labels by this rule."""
-    labels = (re.sub(r"(.*)/images(/|$)", r"\1/labels\2", path.as_posix()) for path in paths)
+    images = (path.as_posix() for path in paths if "images" in str(path))
+    labels = (re.sub(r"(.*)/images(/|$)", r"\1/labels\2", name) for name in images)
     return [Path(name) for name in labels if "/labels" in name and os.path.isdir(name)]
 
 
@@ -158,4 +176,5 @@ def _patterns(file: Path) -> Iterator[str]:
 
 
 def _inside(texts: Sequence[_Text], selection: Selection) -> list[Path]:
-    return [path for path in named_in_code(texts, selection) if selection.top in path.parents]
+    paths = named_in_code(texts, selection)
+    return [path for path in paths if selection.holds(path) and path != selection.top]

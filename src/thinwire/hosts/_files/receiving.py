@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import itertools
 import os
@@ -30,7 +31,7 @@ from thinwire.hosts._files.leftovers import ESCAPES, digest_of
 from thinwire.hosts._files.listing import headed, listing, some, total
 from thinwire.hosts._files.packages import compare_packages
 from thinwire.hosts._files.selection import MAX_BYTES, MAX_FILES
-from thinwire.hosts._files.sending import host_name
+from thinwire.hosts._files.sending import SMALL, host_name
 from thinwire.hosts._messages import File, Hello, Offer, Wanted
 from thinwire.hosts._version import code_version
 from thinwire.run._unedited._requests import RECEIVED
@@ -45,6 +46,8 @@ Say = Callable[[str], None]
 
 _OPTIONS = re.compile(r"(--method\0[^\0]+\0)?(--[a-z]+\0)*(--parts\0[^\0]+\0)?")
 """What the first host may ask of a joiner's ranks, with a null byte after each word."""
+
+_SAFE = re.compile(r"(?!\w:)[^./\\\0][^/\\\0]*(/[^./\\\0][^/\\\0]*)*")
 
 
 class ChangedError(InputError):
@@ -274,7 +277,8 @@ def _check_offer(offer: Offer, first: str) -> None:
     }
     problems = unstorable_here(names) | problems
     spelled = list(map(stored_as, names))
-    taken = {name[:at] for name in spelled for at, letter in enumerate(name) if letter == "/"}
+    folders = {name.rpartition("/")[0] + "/" for name in spelled}
+    taken = {name[:at] for name in folders for at, letter in enumerate(name) if letter == "/"}
     for name, spelling in zip(names, spelled, strict=True):
         if spelling in taken:
             problems.setdefault(name, "another file or folder has that name")
@@ -285,8 +289,7 @@ def _check_offer(offer: Offer, first: str) -> None:
 
 def _is_safe(name: str) -> bool:
     """No part may be empty or hidden, which rules out "..", and paths from the root."""
-    plain = not re.search(r"[\\\0]|^\w:", name)
-    return plain and all(part and not part.startswith(".") for part in name.split("/"))
+    return _SAFE.fullmatch(name) is not None
 
 
 def ask(question: str, name: str) -> None:
@@ -302,12 +305,30 @@ def ask(question: str, name: str) -> None:
         raise InputError(f"the user of {name} declined, and nothing was written")
 
 
+def _create(path: str, content: bytes) -> bool:
+    """Write a new file, which spares a renaming. False if that name is taken, even by a link."""
+    try:
+        stream = open(path, "xb", buffering=SMALL)  # noqa: SIM115
+    except FileExistsError:
+        return False
+    try:
+        with stream:
+            stream.write(content)
+    except BaseException:  # a full disk, or Ctrl-C
+        os.unlink(path)
+        raise
+    return True
+
+
 class _Folder:
     """The joiner's own folder. It stays between runs, so that files and checkpoints do."""
 
     def __init__(self, path: Path):
         self.path = path
         self._lock: BinaryIO | None = None
+        self._begun: dict[File, int] = {}
+        self._stays_inside = functools.cache(self._leads_inside)
+        self._made: set[str] = set()
         is_free = not os.path.lexists(path) or (path.is_dir() and {*os.listdir(path)} <= {_LOCK})
         if not is_free and not (path / RECEIVED).is_file():
             raise InputError(f"{path} is not thinwire's folder; move it, or join elsewhere")
@@ -324,12 +345,15 @@ class _Folder:
     def prepare(self, offer: Offer, in_use: set[File]) -> list[int]:
         """Remove what an earlier run sent and this one doesn't. Returns the lacking positions."""
         (self.path / RECEIVED).touch()
+        # A script may have changed the folders since the last offer.
+        self._stays_inside.cache_clear()
+        self._made.clear()
         files = offer.files
         names = [file.name for file in files]
         if offer.is_early:  # the next offer may name them, and they may be large
             names = sorted(self.received_before().union(names))
         for name in self.received_before() - set(names):
-            if _is_safe(name) and (stale := self._inside(name)).is_file():
+            if _is_safe(name) and (stale := Path(self._inside(name))).is_file():
                 stale.unlink()
                 with contextlib.suppress(OSError):
                     os.removedirs(stale.parent)  # an empty folder would be a class without images
@@ -339,13 +363,8 @@ class _Folder:
         ]
         for name in offer.folders:
             with contextlib.suppress(OSError):  # the script says so if it needs the folder
-                self._inside(name).mkdir(parents=True, exist_ok=True)
-        resumable = {self._partial(files[index]): files[index].size for index in lacking}
-        for partial in self.path.glob(".partial-*"):
-            if offer.is_early and partial not in resumable:
-                continue
-            if partial.is_symlink() or partial.stat().st_size > resumable.get(partial, -1):
-                partial.unlink()
+                os.makedirs(self._inside(name), exist_ok=True)
+        self._sort_out_partials([files[index] for index in lacking], offer.is_early)
         needed = sum(files[index].size - self.begun(files[index]) for index in lacking)
         free = shutil.disk_usage(self.path).free
         if needed > free:
@@ -355,20 +374,40 @@ class _Folder:
             )
         return lacking
 
+    def _sort_out_partials(self, lacking: list[File], is_early: bool) -> None:
+        """Note what interrupted transfers have left of these files, and remove the rest."""
+        self._begun = {}
+        partials = list(self.path.glob(".partial-*"))
+        resumable = {self._partial(file): file for file in lacking} if partials else {}
+        for partial in partials:
+            file = resumable.get(partial)
+            if file and not partial.is_symlink() and partial.stat().st_size <= file.size:
+                self._begun[file] = partial.stat().st_size
+            elif file or not is_early:
+                partial.unlink()
+
     def begun(self, file: File) -> int:
-        """The bytes of a file that an interrupted transfer has left."""
-        partial = self._partial(file)
-        return partial.stat().st_size if partial.exists() else 0
+        """The bytes of a file that an interrupted transfer had left before `prepare`."""
+        return self._begun.get(file, 0)
 
     def store(self, file: File, channel: Channel, on_bytes: Callable[[int], None]) -> None:
         """Receive the rest of a file. It gets its name only when it is whole and right."""
         target = self._inside(file.name)
-        target.parent.mkdir(parents=True, exist_ok=True)
-        partial = self._partial(file)
+        if (folder := target.rpartition("/")[0]) not in self._made:
+            os.makedirs(folder, exist_ok=True)
+            self._made.add(folder)
         offset = self.begun(file)
+        pieces = channel.read(file.size - offset)
+        if file.size <= SMALL and file not in self._begun:
+            content = b"".join(pieces)
+            if hashlib.sha256(content).hexdigest() == file.digest and _create(target, content):
+                on_bytes(file.size)
+                return
+            pieces = [content]
+        partial = self._partial(file)
         digest = hashlib.sha256()
         with partial.open("ab") as stream:
-            for piece in channel.read(file.size - offset):
+            for piece in pieces:
                 digest.update(piece)
                 on_bytes(stream.write(piece))
         if (digest_of(partial) if offset else digest.hexdigest()) != file.digest:
@@ -382,15 +421,18 @@ class _Folder:
         mark = hashlib.sha256(f"{file.name}\0{file.digest}".encode()).hexdigest()[:16]
         return self.path / f".partial-{mark}"
 
-    def _inside(self, name: str) -> Path:
-        path = self.path / name
-        if not path.parent.resolve().is_relative_to(self.path.resolve()):
+    def _inside(self, name: str) -> str:
+        if not self._stays_inside(name.rpartition("/")[0]):
+            path = self.path / name
             raise InputError(f"{path} lies behind a link that leads out of {self.path}; remove it")
-        return path
+        return f"{self.path}/{name}"
+
+    def _leads_inside(self, folder: str) -> bool:
+        return (self.path / folder).resolve().is_relative_to(self.path.resolve())
 
     def _has(self, file: File) -> bool:
         path = self._inside(file.name)
-        if not path.is_file() or path.stat().st_size != file.size:
+        if not os.path.isfile(path) or os.path.getsize(path) != file.size:
             return False
         return digest_of(path) == file.digest
 

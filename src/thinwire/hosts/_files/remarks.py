@@ -2,17 +2,28 @@
 
 from __future__ import annotations
 
+import glob
 import itertools
 import os
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from thinwire.hosts._files.checkpoints import is_checkpoint
 from thinwire.hosts._files.listing import some
-from thinwire.hosts._files.mentions import named_in_tables
-from thinwire.hosts._files.selection import LINK, Selection, is_written_by_training
+from thinwire.hosts._files.selection import (
+    LINK,
+    OUTPUT,
+    Selection,
+    is_output_folder,
+    is_written_by_training,
+)
+from thinwire.hosts._files.tables import Tables
 
 _MAX_NAMES = 12
+
+_MAX_SINGLE = 3
+"""More files in one place are named by their folder."""
 
 _IN_SETTING = "a setting may mean it"
 _BESIDE_CODE = "apart from its code"
@@ -28,37 +39,44 @@ class Remarks(NamedTuple):
     outside: list[str]
 
 
-def remarks_on(selection: Selection, named: Sequence[Path], doubtful: Iterable[Path]) -> Remarks:
+def remarks_on(
+    selection: Selection, tables: Tables, named: Sequence[Path], doubtful: Iterable[Path]
+) -> Remarks:
     """What stays here, and why.
 
     Args:
         selection: complete.
+        tables: Reads the tables among its files.
         named: the paths that strings in the code name.
         doubtful: the paths that a setting may name by chance.
     """
-    known = {*selection.files.values(), *selection.deferred}
+    # As strings, since making a path of each name in a data set takes seconds.
+    known = set(map(str, [*selection.files.values(), *selection.deferred]))
     by_reason: dict[str, list[Path]] = {}
     for path, reason in selection.left_out.items():
-        if path not in known:
+        if str(path) not in known:
             by_reason.setdefault(reason, []).append(path)
-            known.add(path)
+            known.add(str(path))
     # Of a folder and a path in it, the second says more.
-    outer = {path.parent for path in named if path not in known}
+    outer = {path.parent for path in named if str(path) not in known}
+    rows = list(tables.named_by(selection.files.values()))
     hints = {
         "named only inside the code": [path for path in named if path not in outer],
-        "named in a table or list": named_in_tables(selection.files.values(), selection),
+        "named in a table or list": [*rows, *tables.doubtful()],
         _IN_SETTING: doubtful,
     }
-    homes = {selection.top, *(file.parent for file in known if file.suffix == ".py")}
+    homes = {selection.top, *(Path(file).parent for file in known if file.endswith(".py"))}
     for reason, paths in hints.items():
-        for path in _summed_up([path for path in paths if path not in known], selection.root):
-            if path not in known and selection.send_adds(path) and _may_be_missed(path, known):
+        for path in _summed_up([path for path in paths if str(path) not in known], selection.root):
+            if str(path) not in known and selection.send_adds(path) and _may_be_missed(path, known):
                 would_be_found = reason == _IN_SETTING or not homes.isdisjoint(path.parents)
                 is_package = path in homes and not selection.root.is_relative_to(path)
                 why = selection.why_not(path) or (_BESIDE_CODE if is_package else reason)
                 why = why if would_be_found else _FIXED_PATH
                 by_reason.setdefault(why, []).append(path)
-                known.add(path)
+                known.add(str(path))
+    if OUTPUT in by_reason:
+        by_reason[OUTPUT] = _summed_up(by_reason[OUTPUT], selection.root)
     if LINK in by_reason:
         links = [path for path in by_reason[LINK] if path.is_symlink()]
         behind = [path for path in by_reason[LINK] if not path.is_symlink()]
@@ -76,14 +94,35 @@ def remarks_on(selection: Selection, named: Sequence[Path], doubtful: Iterable[P
     return Remarks(texts, unsent, list(map(selection.shown, by_reason.get(_FIXED_PATH, []))))
 
 
-def may_read_more(selection: Selection, named: Iterable[Path]) -> bool:
+def may_read_more(selection: Selection, tables: Tables, named: Iterable[Path]) -> bool:
     """Whether these paths or a table lead to further files of the working folder. Opens none."""
-    known = set(selection.files.values())
-    paths = itertools.chain(named, named_in_tables(known, selection))
+    known = set(map(str, selection.files.values()))
+    paths = itertools.chain(named, tables.named_by(selection.files.values()))
     return any(
-        path not in known and selection.root in path.parents and _may_be_missed(path, known)
+        str(path) not in known and selection.root in path.parents and _may_be_missed(path, known)
         for path in paths
     )
+
+
+def place_to_send(path: Path, selection: Selection) -> Path:
+    """What `--send` should get if a joiner misses this path: for one sample, its data set."""
+    if not os.path.isfile(path) or selection.is_secret(path) or is_checkpoint(path):
+        return path
+    place = path
+    pattern = f"*{glob.escape(path.suffix)}"
+    # Upwards, for as long as the folder adds further files of this type at the same depth.
+    for folder in path.parents:
+        if selection.root.is_relative_to(folder) or not selection.send_adds(folder):
+            break
+        if is_output_folder(folder):  # `--send` may refuse it as a whole
+            break
+        others = (file for file in folder.glob(pattern) if not file.is_relative_to(place))
+        if len(list(itertools.islice(others, _MAX_SINGLE))) == _MAX_SINGLE:
+            place = folder
+        if not selection.holds(folder):
+            break
+        pattern = f"*/{pattern}"
+    return place
 
 
 def _summed_up(paths: Sequence[Path], root: Path) -> list[Path]:
@@ -94,17 +133,19 @@ def _summed_up(paths: Sequence[Path], root: Path) -> list[Path]:
     summed = []
     for group in groups.values():
         common = Path(os.path.commonpath(group))
-        summed += [common] if len(group) > 3 and not root.is_relative_to(common) else group
+        summed += (
+            [common] if len(group) > _MAX_SINGLE and not root.is_relative_to(common) else group
+        )
     return summed
 
 
-def _may_be_missed(path: Path, known: set[Path]) -> bool:
+def _may_be_missed(path: Path, known: set[str]) -> bool:
     """Whether it is or holds a file that no line has named, and is no training's output."""
     if is_written_by_training(path):
         return False
     for parent, folders, names in os.walk(path):
         visible = (name for name in folders if not name.startswith((".", "__")))
-        folders[:] = [name for name in visible if Path(parent, name) not in known]
-        if any(name[0] != "." and Path(parent, name) not in known for name in names):
+        folders[:] = [name for name in visible if f"{parent}{os.sep}{name}" not in known]
+        if any(name[0] != "." and f"{parent}{os.sep}{name}" not in known for name in names):
             return True
     return path.is_file()

@@ -8,19 +8,19 @@ import os
 import posixpath
 import re
 import stat
+from collections.abc import Iterable, Iterator
 from pathlib import Path
+from typing import NamedTuple
 
-from thinwire._base.secrets import KEY_FOLDERS, is_key_file
+from thinwire._base.observing import tell
+from thinwire._base.secrets import KEY_FOLDERS, is_key_file, is_searched
 from thinwire.errors import InputError
-from thinwire.hosts._files.checkpoints import is_checkpoint
-from thinwire.run._unedited._requests import WEIGHTS
+from thinwire.hosts._files.checkpoints import MAX_CHECKPOINTS, checkpoints_among, is_checkpoint
+from thinwire.hosts._files.contents import content_of
 from thinwire.units import format_size
 
-MAX_FILES = 200_000
+MAX_FILES = 500_000
 MAX_BYTES = 50 * 10**9
-
-_MAX_CHECKPOINTS = 500
-"""More files in one folder are samples, whatever their names are."""
 
 _ELSEWHERE = "elsewhere"
 """The joiner's folder for what lies outside the first host's working folder."""
@@ -29,19 +29,39 @@ _DOT = "dot-"
 """Stands there for the dot of a hidden folder, since a joiner accepts no hidden name."""
 
 LINK = "a link that leads outside"
-_OUTPUT = "the run's output"
+OUTPUT = "the run's output"
 _KEY = "a key or token"
 _TRACKERS = ("wandb", "mlruns")
 OUTPUT_FOLDER = re.compile(r"out|(output|result|log|checkpoint|ckpt|save|sample|plot|figure)s?")
+_MARK_OF_TRAINING = re.compile(
+    r"training_args\.bin|checkpoint-.*|.*\.ckpt|lightning_logs|record\.jsonl|events\.out\.tfevents\..*"
+)
 _GENERATED = ("__pycache__", "node_modules")
+
+_SLOW_FILES = 20_000
+_tell_once = functools.cache(tell)
+
+_NO_TEXT = re.compile("[\ud800-\udfff]")
+
+_Bounds = tuple[Path, ...]
+
+
+class Candidate(NamedTuple):
+    """A file whose place lets it go, with the joiner's name for it. Nobody has read it yet."""
+
+    name: str
+    path: Path
+    status: os.stat_result
 
 
 class Selection:
-    """The files that are to be sent. Every file passes `why_not` on its way in.
+    """The files that are to be sent. None gets in that `why_not` speaks against.
 
     Args:
         root: the working folder.
         working_folder: Its path below `top`.
+        is_brief: Whether it serves for one listing, during which no folder is taken to change. Then
+            a pattern is matched once, and one verdict serves all files of a folder.
 
     Attributes:
         top: The folder that a joiner's folder stands for. It lies above `root` only if the ranks of
@@ -50,42 +70,70 @@ class Selection:
         saved_to: The folders that the program writes into, which go without a single one too.
         deferred: The checkpoints that were left out of such folders.
         files: each file, by the joiner's name for it.
+        statuses: By the same names, each file's status when it was taken.
         left_out: what was asked for or met in a folder and is not sent, each with the reason.
         size: the bytes of all files.
         outputs: the folders and files that the run writes.
         asked: what `--send` gives. It may lie behind a link, in a cache or inside the output.
         read: the files that the script has read, which may lie inside the output.
+        named: The files that an argument or a setting names, which may lie there too.
         released: the files that are sent even if they are keys.
         program: the run's code and settings. A token in them doesn't leave them out, since a joiner
             can't do without them. `make_bundle` refuses the whole list instead.
     """
 
-    def __init__(self, root: Path, working_folder: str = ""):
+    def __init__(self, root: Path, working_folder: str = "", is_brief: bool = False):
         self.root = root
         self.top = [root, *root.parents][len(Path(working_folder).parts)]
         self.leaves_checkpoints = False
         self.saved_to: set[Path] = set()
         self.deferred: set[Path] = set()
         self.files: dict[str, Path] = {}
+        self.statuses: dict[str, os.stat_result] = {}
         self.left_out: dict[Path, str] = {}
         self.outputs: list[Path] = []
         self._real_root, self._home = root.resolve(), Path.home().resolve()
         self.size = 0
         self.asked: set[Path] = set()
         self.read: set[Path] = set()
+        self.named: set[Path] = set()
         self.released: set[Path] = set()
         self.program: set[Path] = set()
         self._resolved = functools.cache(os.path.realpath)
         self._is_environment = functools.cache(self._lies_in_environment)
+        self._is_brief = is_brief
+        self._verdicts: dict[tuple[object, ...], str] = {}
+        self._matches: dict[Path, list[Path]] = {}
+        self._are_folders: dict[Path, bool] = {}
+        self._guessed_outputs: set[Path] = set()
+        self._output_names: set[str] = set()
+        self._named_folders: set[Path] = set()
 
     def absolute(self, text: str | Path, folder: Path | None = None) -> Path:
         """A path as a user has written it, with links left as they are."""
         path = Path(os.path.abspath((folder or self.root) / os.path.expanduser(text)))
-        if not path.is_relative_to(self.root):  # the same folder may have another name
+        if not lies_in(path, self.root):  # the same folder may have another name
             for parent in reversed([path, *path.parents]):
                 if self._resolved(parent) == str(self._real_root):
                     return self.root / path.relative_to(parent)
         return path
+
+    def without_outputs(self) -> Selection:
+        """An empty selection in the same place, which knows what this one has seen on the disk."""
+        other = Selection(self.root, is_brief=self._is_brief)
+        other.top = self.top
+        other._matches = self._matches
+        other._are_folders = self._are_folders
+        return other
+
+    def holds(self, path: Path) -> bool:
+        """Whether a path is `top`, or lies below it."""
+        return lies_in(path, self.top)
+
+    def is_folder(self, path: Path) -> bool:
+        """As `is_dir`, but the disk isn't asked again about what a pattern has matched."""
+        known = self._are_folders.get(path)
+        return os.path.isdir(path) if known is None else known
 
     def matches(self, pattern: Path) -> list[Path]:
         """The files of a pattern such as data/*.json."""
@@ -99,19 +147,48 @@ class Selection:
             return []
         if len(rest.parts) > 1 and not self.send_adds(fixed):  # as long as a disk is large
             return []
-        names = glob.glob(str(rest), root_dir=fixed, recursive=True)
-        return [fixed / name for name in sorted(names) if is_data(fixed / name)]
+        if pattern in self._matches:
+            return self._matches[pattern]
+        are_folders: dict[Path, bool] = {}
+        for name in sorted(glob.glob(str(rest), root_dir=fixed, recursive=True)):
+            path = fixed / name
+            if os.path.isfile(path):
+                are_folders[path] = False
+            elif os.path.isdir(path):
+                are_folders[path] = True
+        if self._is_brief:
+            self._matches[pattern] = list(are_folders)
+            self._are_folders |= are_folders
+        return list(are_folders)
 
-    def add_output(self, path: Path) -> None:
-        """Never send this. A run that writes into its working folder has no output folder."""
+    def add_output(self, path: Path, is_guess: bool = False) -> None:
+        """Never send this. A run that writes into its working folder has no output folder.
+
+        With `is_guess`, some scripts read from a place of that name.
+        """
         real = Path(os.path.realpath(path))
-        if not self._real_root.is_relative_to(real):
-            self.outputs.append(real)
+        if self._real_root.is_relative_to(real):
+            return
+        if not is_guess:
+            self._guessed_outputs.discard(real)
+        elif real not in self.outputs:
+            self._guessed_outputs.add(real)
+        self.outputs.append(real)
+        self._output_names.add(real.name)
+        self._verdicts.clear()
+
+    def note_named(self, path: Path) -> None:
+        """An argument or a setting names this path, which beats a guess about its folder."""
+        if not self.is_folder(path):
+            self.named.add(path)
+        elif not is_checkpoint(path) and not is_output_folder(path):
+            self._named_folders.add(path)
+            self._verdicts.clear()
 
     def name_of(self, path: Path) -> str:
         """The joiner's name for a path. What lies in one folder here lies in one folder there."""
-        if path.is_relative_to(self.top):
-            return path.relative_to(self.top).as_posix()
+        if self.holds(path):
+            return "/".join(path.parts[len(self.top.parts) :]) or "."
         # Counted from the nearest folder that holds both, to keep names short.
         shared = next((folder for folder in self.top.parents if path.is_relative_to(folder)), None)
         if shared is None:  # another drive
@@ -141,29 +218,46 @@ class Selection:
             return self.absolute("../" * int(levels) + name, self.top)
         return self.top / name
 
-    def add(self, path: Path) -> str:
-        """Take a file, or a folder with all in it. Returns why not, or nothing.
+    def add_files(self, paths: Iterable[Path]) -> None:
+        """Take these files, and these folders with all in them. Raises as `take` does."""
+        self.take(self.candidates(paths))
+
+    def candidates(self, paths: Iterable[Path]) -> Iterator[Candidate]:
+        """The files at and below these paths whose places let them go. The rest is `left_out`."""
+        for path in paths:
+            reason, status = self._examine(path, None)
+            if reason:
+                self.left_out[path] = reason
+            elif status is None and path.is_dir():
+                yield from self._walk(path, self._bounds(path), ())
+            else:
+                yield Candidate(self.name_of(path), path, status or path.stat())
+
+    def take(self, candidates: Iterable[Candidate]) -> None:
+        """Take those that hold no secret, or after an error none. All are counted first.
 
         Raises:
-            InputError: that makes too many files or bytes.
+            InputError: That makes too many files or bytes.
         """
-        if reason := self.why_not(path):
-            self.left_out[path] = reason
-            return reason
-        if path.is_dir():
-            self._add_folder(path, self._bounds(path), ())
-        else:
-            self._add_file(self.name_of(path), path)
-        return ""
-
-    def add_files(self, files: list[Path]) -> None:
-        """Take many files, at the cost of one full check for each of their folders."""
-        open_folders: set[Path] = set()
-        for file in files:
-            if file.parent in open_folders and self._is_plain(file, file.lstat()):
-                self._add_file(self.name_of(file), file)
-            elif not self.add(file) and file not in self.asked:
-                open_folders.add(file.parent)
+        new: dict[str, Candidate] = {}
+        size = self.size
+        for candidate in candidates:
+            if candidate.name in self.files or candidate.name in new:
+                continue
+            new[candidate.name] = candidate
+            size += candidate.status.st_size
+            if len(self.files) + len(new) > MAX_FILES or size > MAX_BYTES:
+                raise _too_much(candidate.path)
+        if len(new) > _SLOW_FILES:
+            _tell_once(f"reading {len(new):,} files, {format_size(size - self.size)}")
+        keys = {name for name, path, status in new.values() if self._is_key(path, status)}
+        for name, path, status in new.values():
+            if name in keys:
+                self.left_out[path] = _KEY
+            else:
+                self.files[name] = path
+                self.statuses[name] = status
+                self.size += status.st_size
 
     def send_adds(self, path: Path) -> bool:
         """Whether `--send` with this very path would send it."""
@@ -175,26 +269,63 @@ class Selection:
 
     def is_private(self, path: Path) -> bool:
         """Whether a path is never sent, and is not the run's own output."""
-        return self.why_not(path) not in ("", _OUTPUT)
+        return self.why_not(path) not in ("", OUTPUT)
 
     def is_secret(self, path: Path) -> bool:
         """Whether a path is a file that stays here for what it holds, wherever it lies."""
-        return os.path.isfile(path) and self._is_key(path, path.stat().st_size)
+        return os.path.isfile(path) and self._is_key(path, path.stat())
 
-    def why_not(self, path: Path, bounds: list[Path] | None = None) -> str:
-        """Why a path is never sent; empty if it may be.
-
-        Args:
-            path: absolute, and existing.
-            bounds: the folders that a link may lead into; by default those of `_bounds`.
-        """
-        asked = next((place for place in (path, *path.parents) if place in self.asked), None)
-        if reason := self._why_not_there(path, asked, bounds):
+    def why_not(self, path: Path) -> str:
+        """Why a path, which is absolute and exists, is never sent; empty if it may be."""
+        if reason := self._examine(path, None)[0]:
             return reason
         return _KEY if self.is_secret(path) else ""
 
-    def _why_not_there(self, path: Path, asked: Path | None, bounds: list[Path] | None) -> str:
+    def _examine(self, path: Path, bounds: _Bounds | None) -> tuple[str, os.stat_result | None]:
+        """What speaks against a path's place, and the status of an ordinary file.
+
+        A full check of each file would take a minute for a large data set. So one verdict serves
+        all ordinary files that agree in what it depends on.
+
+        Args:
+            path: An absolute path.
+            bounds: The folders that a link may lead into; by default those of `_bounds`.
+        """
+        status, target = self._ordinary(path) if self._is_brief else (None, "")
+        if status is None:
+            return self._why_not_here(path, bounds), None
+        folder = str(path).rpartition(os.sep)[0]
+        is_wanted = path in self.read or path in self.named
+        case = (folder, target, bounds, path in self.asked, is_wanted)
+        if (verdict := self._verdicts.get(case)) is None:
+            verdict = self._verdicts[case] = self._why_not_here(path, bounds)
+        return verdict, status
+
+    def _ordinary(self, path: Path) -> tuple[os.stat_result | None, str]:
+        """The status of a file whose name speaks for nothing, and the folder that it links into."""
+        folder = ""
+        name = path.name
+        try:
+            status = os.lstat(path)
+            if stat.S_ISLNK(status.st_mode) and self._is_plain(name, status):
+                folder, name = os.path.split(os.path.realpath(path))
+                status = os.stat(path)
+        except (OSError, ValueError):
+            return None, ""
+        is_ordinary = stat.S_ISREG(status.st_mode) and self._is_plain(name, status)
+        return (status, folder) if is_ordinary else (None, "")
+
+    def _is_plain(self, name: str, status: os.stat_result) -> bool:
+        return is_text(name) and not _hides(name, status) and name not in self._output_names
+
+    def _why_not_here(self, path: Path, bounds: _Bounds | None) -> str:
+        asked = next((place for place in (path, *path.parents) if place in self.asked), None)
+        return self._why_not_there(path, asked, bounds)
+
+    def _why_not_there(self, path: Path, asked: Path | None, bounds: _Bounds | None) -> str:
         """What speaks against a path's place, if `--send` gives `asked` at or above it."""
+        if path.name.startswith(".") and os.path.isfile(path):  # macOS adds one to each sample
+            return "hidden"
         real = Path(os.path.realpath(path))
         granted = [Path(self._resolved(asked))] if asked else []
         if self._home.is_relative_to(real):
@@ -208,13 +339,22 @@ class Selection:
         if not any(map(real.is_relative_to, [*(bounds or self._bounds(path)), *granted])):
             return LINK
         for output in filter(real.is_relative_to, self.outputs):
-            if path not in self.read and not any(output in place.parents for place in granted):
-                return _OUTPUT
+            if not self._is_input(path, output, granted):
+                return OUTPUT
         if not is_text(str(path)):
             return "its name is not valid text"
         if self._is_environment(real if os.path.isdir(real) else real.parent):
             return "a Python environment"
         return "" if is_data(real) else "not a regular file"
+
+    def _is_input(self, path: Path, output: Path, granted: list[Path]) -> bool:
+        """Whether a path goes although it lies in this output."""
+        if path in self.read or path in self.named:
+            return True
+        if output in self._guessed_outputs:
+            named = self._named_folders.intersection([path, *path.parents])
+            granted = [*granted, *(Path(self._resolved(folder)) for folder in named)]
+        return any(output in place.parents for place in granted)
 
     def _lies_in_environment(self, folder: Path) -> bool:
         """A project may itself lie in an environment's folder, as after `python -m venv .`."""
@@ -223,51 +363,55 @@ class Selection:
         is_marked = any(os.path.exists(folder / mark) for mark in ("pyvenv.cfg", "conda-meta"))
         return is_marked or folder.name == "site-packages" or self._is_environment(folder.parent)
 
-    def _is_key(self, file: Path, size: int) -> bool:
+    def _is_key(self, file: Path, status: os.stat_result) -> bool:
         if file in self.released:
             return False
-        target = file.resolve() if file.is_symlink() else file
-        return is_key_file(target, size, is_program=file in self.program)
+        is_link = os.path.islink(file)
+        is_program = file in self.program
+        if self._is_brief and not (is_link or is_program) and is_searched(file, status.st_size):
+            return content_of(file, status).is_key
+        target = os.path.realpath(file) if is_link else file
+        return is_key_file(target, status.st_size, is_program=is_program)
 
-    def _is_plain(self, file: Path, status: os.stat_result) -> bool:
-        """Whether a file may go wherever its folder may. `why_not` would take a minute for the
-        files of a large data set."""
-        return (
-            stat.S_ISREG(status.st_mode)
-            and is_text(file.name)
-            and not _hides(file.name, status)
-            and not self._is_key(file, status.st_size)
-        )
-
-    def _bounds(self, named: Path) -> list[Path]:
+    def _bounds(self, named: Path) -> _Bounds:
         """The working folder, and the place that the user has named outside it."""
         if named.is_relative_to(self.root):
-            return [self._real_root]
-        return [self._real_root, named.parent.resolve() / named.name]
+            return (self._real_root,)
+        return self._real_root, named.parent.resolve() / named.name
 
-    def _add_folder(self, folder: Path, bounds: list[Path], above: tuple[Path, ...]) -> None:
+    def _walk(self, folder: Path, bounds: _Bounds, above: _Bounds) -> Iterator[Candidate]:
         if (real := folder.resolve()) in above:
             self.left_out[folder] = "a link to a folder above it"
             return
         prefix = f"{self.name_of(folder)}/".removeprefix("./")
-        outputs = {output.name for output in self.outputs if output.parent == real}
         entries = sorted(os.scandir(folder), key=lambda entry: entry.name)
         checkpoints = self._checkpoints_among(entries, folder)
         self.deferred.update(folder / name for name in checkpoints)
         for entry in entries:
-            name, path = entry.name, folder / entry.name
-            if name in _GENERATED or name in checkpoints:
+            if entry.name in _GENERATED or entry.name in checkpoints:
                 continue
-            if name not in outputs and self._is_plain(path, entry.stat(follow_symlinks=False)):
-                self._add_file(prefix + name, path)
-            elif reason := self.why_not(path, bounds):
+            path = folder / entry.name
+            status = os.lstat(path)
+            # What is plain may go wherever its folder may. Windows' junctions are links too.
+            is_plain = self._is_plain(entry.name, status) and not getattr(
+                status, "st_reparse_tag", 0
+            )
+            if is_plain and stat.S_ISREG(status.st_mode):
+                yield Candidate(prefix + entry.name, path, status)
+                continue
+            is_open = (
+                is_plain
+                and stat.S_ISDIR(status.st_mode)
+                and not self._is_environment(real / entry.name)
+            )
+            if not is_open and (reason := self._examine(path, bounds)[0]):
                 self.left_out[path] = reason
+            elif not entry.is_dir():
+                yield Candidate(prefix + entry.name, path, path.stat())
             elif _is_earlier_output(path):
                 self.left_out[path] = "an earlier run's output"  # which may hold a server's keys
-            elif entry.is_dir():
-                self._add_folder(path, bounds, (*above, real))
             else:
-                self._add_file(prefix + name, path)
+                yield from self._walk(path, bounds, (*above, real))
 
     def _checkpoints_among(self, entries: list[os.DirEntry[str]], folder: Path) -> set[str]:
         """A joiner's script gets the one that it opens; see `on_demand.py`."""
@@ -276,20 +420,22 @@ class Selection:
         is_saved_to = not self.saved_to.isdisjoint([folder, *folder.parents])
         if not is_saved_to and is_checkpoint(folder):  # the command names this very one
             return set()
-        candidates = (x for x in entries if x.is_dir() or WEIGHTS.search(x.name))
-        names = {entry.name for entry in candidates if is_checkpoint(Path(entry))}
-        return names if is_saved_to or 1 < len(names) <= _MAX_CHECKPOINTS else set()
+        names = checkpoints_among(folder, (x.name for x in entries if not x.is_dir()))
+        names.update(x.name for x in entries if x.is_dir() and is_checkpoint(Path(x)))
+        return names if is_saved_to or 1 < len(names) <= MAX_CHECKPOINTS else set()
 
-    def _add_file(self, name: str, path: Path) -> None:
-        if name not in self.files:
-            self.files[name] = path
-            self.size += path.stat().st_size
-        if len(self.files) > MAX_FILES or self.size > MAX_BYTES:
-            raise InputError(
-                f"with {path}, there is too much to send: the limits are {MAX_FILES:,} files and "
-                f"{format_size(MAX_BYTES)}. Copy the files to each machine by other means, give "
-                "--no-send here, and name the script there: thinwire join INVITATION SCRIPT ARGS"
-            )
+
+def _too_much(path: Path) -> InputError:
+    return InputError(
+        f"with {path}, there is too much to send: the limits are {MAX_FILES:,} files and "
+        f"{format_size(MAX_BYTES)}. Copy the files to each machine by other means, give "
+        "--no-send here, and name the script there: thinwire join INVITATION SCRIPT ARGS"
+    )
+
+
+def lies_in(path: Path, folder: Path) -> bool:
+    """As `is_relative_to` for absolute paths, and many times faster where it holds."""
+    return str(path).startswith(f"{folder}{os.sep}") or path.is_relative_to(folder)
 
 
 def is_data(path: Path) -> bool:
@@ -299,16 +445,17 @@ def is_data(path: Path) -> bool:
 
 def is_text(name: str) -> bool:
     """False for a name with bytes that the system's encoding doesn't know."""
-    return not re.search("[\ud800-\udfff]", name)
+    return name.isascii() or not _NO_TEXT.search(name)
 
 
 def is_written_by_training(folder: Path) -> bool:
     """Whether a folder looks like the output of a Trainer, of Lightning or of thinwire."""
-    marks = ("training_args.bin", "checkpoint-*", "*.ckpt", "lightning_logs", "record.jsonl")
-    marks += ("events.out.tfevents.*",)
     if folder.name in _TRACKERS:
         return True
-    return folder.is_dir() and any(any(folder.glob(mark)) for mark in marks)
+    try:
+        return any(map(_MARK_OF_TRAINING.fullmatch, os.listdir(folder)))
+    except OSError:
+        return False
 
 
 def is_output_folder(folder: Path) -> bool:

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+from thinwire._base import log
 from thinwire._base.observing import explain
 from thinwire._base.printing import printable
 from thinwire._base.secrets import is_searched
@@ -23,6 +24,9 @@ from thinwire.hosts._version import describe_mismatch
 
 ANSWER = 3600.0
 """Seconds that a joiner has to read the list, to answer, and to look at what it already has."""
+
+SMALL = 1 << 15
+"""Bytes up to which a file is sent and stored in one piece."""
 
 _WORTH_A_LINE = 5 * 10**6
 """Bytes that take a few seconds on a slow link."""
@@ -118,9 +122,26 @@ def hand_out(
         lacking = [files[index] for index in wanted.files]
         size = sum(file.size for file in lacking)
         tell_of_transfer(f"sending {total(lacking)} to {channel.peer}", size, say, bundle.for_ranks)
+        log.note_list(f"the files that {channel.peer} gets", [file.name for file in lacking])
     with transferring():
-        for index in wanted.files:
-            _send_file(channel, files[index], bundle.sources[index], wanted.begun.get(index, 0))
+        _send_files(channel, bundle, wanted)
+
+
+def _send_files(channel: Channel, bundle: Bundle, wanted: Wanted) -> None:
+    """Small files share a write, since each write costs a record of TLS and a packet."""
+    batch = bytearray()
+    for index in wanted.files:
+        file = bundle.files[index]
+        source = bundle.sources[index]
+        offset = wanted.begun.get(index, 0)
+        if file.size <= SMALL:
+            batch += (source if isinstance(source, bytes) else _as_listed(file, source))[offset:]
+        if file.size > SMALL or len(batch) >= PIECE:
+            channel.write(bytes(batch))
+            batch.clear()
+        if file.size > SMALL:
+            _send_file(channel, file, source, offset)
+    channel.write(bytes(batch))
 
 
 def _send_file(channel: Channel, file: File, source: Path | bytes, offset: int) -> None:
@@ -146,7 +167,7 @@ def _send_file(channel: Channel, file: File, source: Path | bytes, offset: int) 
 
 def _as_listed(file: File, source: Path) -> bytes:
     """The file's bytes, or zeros if they have changed. Nobody has searched those for a secret."""
-    with contextlib.suppress(OSError), source.open("rb") as stream:
+    with contextlib.suppress(OSError), open(source, "rb", buffering=0) as stream:
         content = stream.read(file.size)
         if hashlib.sha256(content).hexdigest() == file.digest:
             return content

@@ -1,0 +1,54 @@
+"""What is in a file that may be sent. A run lists its files several times, and reads them once."""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import os
+import time
+from pathlib import Path
+from typing import NamedTuple
+
+from thinwire._base.secrets import is_key_file, is_searched
+from thinwire.hosts._messages import File
+
+_COARSEST_TICK = 2.0
+"""Seconds between two times that FAT can store."""
+
+_REMEMBERED = 1_000_000
+"""Files. That is more than a run may send."""
+
+
+class Content(NamedTuple):
+    """A file's bytes, their SHA-256, and whether they seem to hold a secret."""
+
+    size: int
+    digest: str
+    is_key: bool
+
+
+def content_of(file: Path, status: os.stat_result) -> Content:
+    """Read a file, unless it has had this status at an earlier call."""
+    # A second change within one tick of the file system's clock would leave these times equal.
+    is_settled = time.time() - max(status.st_mtime, status.st_ctime) > _COARSEST_TICK
+    read = _read if is_settled else _read.__wrapped__
+    return read(str(file), status.st_size, status.st_ino, status.st_mtime_ns, status.st_ctime_ns)
+
+
+def described(name: str, source: Path | bytes, status: os.stat_result | None = None) -> File:
+    """A file as it is offered. `status` is that of the path, if the caller has it."""
+    if isinstance(source, bytes):
+        return File(name, len(source), hashlib.sha256(source).hexdigest())
+    size, digest, _ = content_of(source, status or source.stat())
+    return File(name, size, digest)
+
+
+@functools.lru_cache(maxsize=_REMEMBERED)
+def _read(path: str, size: int, *_state: int) -> Content:
+    with open(path, "rb", buffering=0) as stream:
+        if is_searched(path, size):
+            data = stream.read(size)
+            is_key = is_key_file(path, size, data=data)
+            return Content(len(data), hashlib.sha256(data).hexdigest(), is_key)
+        digest = hashlib.file_digest(stream, "sha256").hexdigest()
+        return Content(stream.tell(), digest, is_key_file(path, size))
