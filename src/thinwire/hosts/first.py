@@ -270,7 +270,8 @@ class _Joiners:
             # Python 3.11 can't parse code in two threads at once, and importing torch parses some.
             while not self._gathering.wait(0.1):
                 channel.poll()
-            self._supply(channel, self._current())
+            bundle = self.bundle  # `gather` looks for further files
+            self._supply(channel, bundle if bundle.is_intact() else self._current())
         except Exception:
             self._release(channel)
             raise
