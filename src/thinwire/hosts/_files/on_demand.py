@@ -29,6 +29,7 @@ from thinwire.hosts._files.bundle import Bundle
 from thinwire.hosts._files.checkpoints import holds
 from thinwire.hosts._files.leftovers import ESCAPES, digest_of
 from thinwire.hosts._files.listing import some
+from thinwire.hosts._files.remarks import place_to_send
 from thinwire.hosts._files.selection import MAX_BYTES, Selection, is_data, is_output_folder, is_text
 from thinwire.hosts._files.sending import tell_of_transfer
 from thinwire.run._unedited._questions import answer
@@ -225,7 +226,7 @@ class OnDemand:
             is_output = os.path.isdir(path) and (is_output_folder(path) or self._is_fresh(path))
             if is_output and (self._sends or not holds(path, self._is_unsent)):
                 return
-            if (name := selection.shown(path)) not in self._missed:
+            if (name := selection.shown(place_to_send(path, selection))) not in self._missed:
                 self._missed[name] = None
                 explain(f"a joiner's script has looked for {some([name])}, which isn't sent")
                 self._store.set(ADVICE, self._advice())
