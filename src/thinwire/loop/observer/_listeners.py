@@ -20,7 +20,7 @@ class Listener(Enum):
     GOING_ON = "run/_going_on.py"  # lets the run go on without a lost joiner
     RESCUE = "run/_rescue.py"  # saves the weights if it can't
     STOPPING = "run/_stopping.py"  # saves them when the run is stopped, unless the script does
-    ONE_DISK = "run/_joiners_files.py"  # lets rank 0 read what a joiner has written
+    ONE_DISK = "run/_one_folder.py"  # lets each rank read what the others have written
     SERVED = "serve/pacing.py"  # trains for a server
     OPTIMIZERS = "hooks/_script.py"  # follows the script's optimizers, and resumes their state
     MUTING = "base/_wrappers.py"  # turns DDP's own exchange off
@@ -105,7 +105,7 @@ SCALER_UPDATED = (Listener.GRADIENTS, Listener.POSITION)  # the former completes
 COLLECTIVE = (
     Listener.OWN_EXCHANGE,  # only counts, and only until a method has begun
     Listener.START,  # tells a rank that loads a checkpoint that this one waits elsewhere
-    Listener.ONE_DISK,  # names a joiner's files before anything can let rank 0 go on
+    Listener.ONE_DISK,  # all hosts hear of this rank's files before another rank can go on
     # A rank that waits for this one, in either of the next two, must learn that it won't come.
     Listener.ON_DEMAND,
     Listener.WAITS,
@@ -114,8 +114,8 @@ COLLECTIVE = (
     Listener.UNEQUAL,  # compares shapes by a collective, so the ranks must have caught up
     Listener.GOING_ON,  # stands in for a lost rank in the script's own gather, and not that one
 )
-# ONE_DISK may change the path. For STOPPING, a file counts as saved when it has been written.
-WRITE = (Listener.ONE_DISK, Listener.STOPPING, Listener.UNEQUAL, Listener.FILES)
-WRAPPING = (Listener.START, Listener.HOOKING, Listener.UNEQUAL)
+# For STOPPING, a file counts as saved when it has been written.
+WRITE = (Listener.STOPPING, Listener.UNEQUAL, Listener.FILES)
+WRAPPING = (Listener.START, Listener.ONE_DISK, Listener.HOOKING, Listener.UNEQUAL)
 NEW_PARAMETERS = (Listener.OPTIMIZERS, Listener.UNEQUAL)
 END = (Listener.WAITS,)
