@@ -109,7 +109,11 @@ def test_a_ddp_script_gets_its_data_its_newest_checkpoint_and_the_best_model(pc)
 @with_ranks
 def test_a_joiners_failure_names_the_folder_that_it_lacks(pc):
     a, b = pc("a", torch=True), pc("b", torch=True)
-    a.write(PROJECT | {"t.py": DDP.replace('"clips"', '"spilc"[::-1]')})
+    # Rank 0 doesn't read that folder, so nothing speaks for sending it.
+    script = DDP.replace(
+        'Path("clips")', '(Path("spilc"[::-1]) if dist.get_rank() else Path("own"))'
+    )
+    a.write(PROJECT | {"t.py": script, "own/1.txt": "1"})
     b.join(a.host("t.py", 3))
     both_fail_with("non-empty.*start the run with --send clips$", a, b)
 

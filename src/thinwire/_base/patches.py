@@ -68,8 +68,9 @@ _ANSWERS = "to pass the user's answers on to local joiners, and to keep them out
 _TYPED = "to keep the user's answers out of the log"
 _STEP_WRITES = "to notice what a joiner's pass or an evaluation's step writes"
 _OWN_GPU = "to keep TrainingArguments from opening another rank's GPU"
-_JOINERS_FILE = "to fetch a file that a joiner has written"
-_CHECKPOINT = "to fetch the checkpoint that the script opens"
+_FETCHED = "to fetch the file that the script opens"
+_ANNOUNCED = "to tell the other hosts of a change"
+_ONE_FOLDER = "to fetch the file that the script reads, and tell of one that it writes"
 _ELSEWHERE = "to reach a training in another process"
 
 COLLECTIVES = (
@@ -304,7 +305,7 @@ register(
     Row("accelerate.Accelerator", "gather_for_metrics pad_across_processes", _PARTIAL),
 )
 register(
-    "In the first steps under `thinwire run --hosts`, and in a simulated script",
+    "Under `thinwire run --hosts`, and in a simulated script",
     Row("torch.serialization", "_open_zipfile_writer", _NEW_FILES, "warn"),
     Row("safetensors.torch", "serialize_file", _NEW_FILES, "warn"),
     Row("safetensors.numpy", "serialize_file", _NEW_FILES, "warn"),
@@ -316,23 +317,25 @@ register(
     Row("safetensors.torch", "load_file", "to learn whether all ranks resume", "skip"),
 )
 register(
-    "In a joiner's ranks of `thinwire run --hosts`",
-    Row("os", "listdir scandir stat lstat", "to show the first host's checkpoints"),
+    "In the ranks of `thinwire run --hosts`, and in their workers",
+    Row("os", "listdir scandir stat lstat access readlink", "to show the other hosts' files"),
     Row("os.path", "exists isdir isfile", "to show them on Windows too"),
-    Row("builtins", "open", _CHECKPOINT),
-    Row("io", "open", _CHECKPOINT),
-    Row("torch.jit", "load", _CHECKPOINT, "skip"),
-    Row("safetensors", "safe_open", _CHECKPOINT, "skip"),
-    *_writers("to offer the file to rank 0"),
-    Row("torch.distributed", COLLECTIVES, "to name the files that the script has written", "skip"),
+    Row("os", "mkdir rmdir remove unlink rename replace link symlink truncate", _ANNOUNCED),
+    Row("builtins", "open", _ONE_FOLDER),
+    Row("io", "open", _ONE_FOLDER),
+    Row("os", "open", _ONE_FOLDER),
+    Row("tarfile", "bltn_open", _ONE_FOLDER, "skip"),
+    Row("bz2", "_builtin_open", _ONE_FOLDER, "skip"),
+    Row("torch.jit", "load", _FETCHED, "skip"),
+    Row("torch", "from_file", _FETCHED, "skip"),
+    Row("safetensors", "safe_open", _FETCHED, "skip"),
+    Row("cv2", "imread", _FETCHED, "skip"),
+    Row("multiprocessing.spawn", "get_preparation_data", "to follow a spawned worker's files"),
+    Row("torch.distributed", COLLECTIVES, "to let all hosts hear of changed files first", "skip"),
 )
 register(
     "In rank 0 of `thinwire run --hosts`",
     *_writers("to see if a stopped script saves"),
-    Row("torch.distributed", COLLECTIVES, "to learn which files a joiner has written", "skip"),
-    Row("os", "stat", _JOINERS_FILE),
-    Row("builtins", "open", _JOINERS_FILE),
-    Row("io", "open", _JOINERS_FILE),
 )
 register(
     "Under `thinwire serve` and `join`",

@@ -165,6 +165,8 @@ class Start(_Message, kw_only=True, frozen=True):
         devices: Each host's `Ready.devices`.
         hash_seed: PYTHONHASHSEED of all ranks.
         seed: The seed of what all ranks draw before the training.
+        top: The first host's folder that a joiner's folder stands for.
+        depth: The levels by which the working folder lies below it.
         restart_reason: Why the ranks start again, with equal batches; "" at the first start.
         tls: Whether the ranks encrypt what they send to other hosts.
         goes_on: Whether the training may go on without a lost joiner.
@@ -179,6 +181,8 @@ class Start(_Message, kw_only=True, frozen=True):
     devices: list[str]
     hash_seed: _Count
     seed: _Count
+    top: _Line
+    depth: _Count
     restart_reason: str = ""
     tls: bool = True
     goes_on: bool = False

@@ -26,9 +26,10 @@ from thinwire._base.system.awake import staying_awake
 from thinwire._base.system.sockets import keep_alive
 from thinwire.hosts._channel import Channel, EndedError
 from thinwire.hosts._files.bundle import Bundle, make_bundle
+from thinwire.hosts._files.hub import FirstHostsFolder
 from thinwire.hosts._files.leftovers import removed_here
 from thinwire.hosts._files.listing import counted, some
-from thinwire.hosts._files.on_demand import answering
+from thinwire.hosts._files.on_demand import Offers
 from thinwire.hosts._files.sending import ANSWER, announcement, hand_out, host_name
 from thinwire.hosts._meeting.lobby import Lobby
 from thinwire.hosts._meeting.ports import rank_ports
@@ -135,7 +136,6 @@ def host_run(request: Hosting) -> None:
             store = _open_store()  # imports torch, while the invitation travels
             joiners.store_port = store.port
             start = joiners.gather(own)
-            stack.enter_context(answering(store, joiners.bundle, say))
             channels = joiners.channels()
             placement = Placement(
                 start=start,
@@ -152,18 +152,17 @@ def host_run(request: Hosting) -> None:
                 relay=lobby.from_here,
                 listen=lobby.address.host * (len({c.local_address for c in channels}) > 1),
             )
-            ranks = stack.enter_context(Ranks(placement))
+            ranks = stack.enter_context(Ranks(placement, joiners.folders[-1]))
             if isinstance(again := Watch(ranks, channels, True, request.silence, say).run(), Again):
                 say(describe_restart(again.reason))
                 log.said(describe_restart(again.reason))
                 store = _open_store()  # the old one holds the keys of the first attempt
                 joiners.store_port = store.port
-                stack.enter_context(answering(store, joiners.bundle, say))
                 # The joiners are told first, or they would take their ranks' end for a failure.
                 start = joiners.restart(again.reason)
                 ranks.end_for_restart()
                 placement = replace(placement, start=start, store_port=store.port)
-                ranks = stack.enter_context(Ranks(placement))
+                ranks = stack.enter_context(Ranks(placement, joiners.folders[-1]))
                 Watch(ranks, channels, True, request.silence, say).run()
 
 
@@ -224,7 +223,11 @@ def _common_seed(variable: str) -> int:
 
 
 class _Joiners:
-    """Collects the joiners that are ready. Until then, each has a thread of the lobby."""
+    """Collects the joiners that are ready. Until then, each has a thread of the lobby.
+
+    Attributes:
+        folders: The common folder of each start of the ranks.
+    """
 
     def __init__(
         self, request: Hosting, lobby: Lobby, bundle: Bundle, list_files: Callable[[], Bundle]
@@ -241,7 +244,9 @@ class _Joiners:
         self._gathering = threading.Event()
         self._started = False
         self._starts: list[Start] = []
+        self._began = 0
         self.store_port = 0
+        self.folders: list[FirstHostsFolder] = []
 
     def channels(self) -> list[Channel]:
         """The connections to the joiners that are ready, which belong to the main thread."""
@@ -250,6 +255,8 @@ class _Joiners:
 
     def close(self) -> None:
         """Let go of all joiners."""
+        for folder in self.folders:
+            folder.close()
         for channel in self.channels():
             channel.close(linger=1.0)
 
@@ -258,6 +265,10 @@ class _Joiners:
         if purpose == Purpose.STORE and self._started:
             with socket.create_connection((loopback_address(), self.store_port)) as store:
                 relay(store, sock)
+        elif purpose == Purpose.FOLDER and self.folders:
+            keep_alive(sock, lasting(self._request.silence))
+            sock.settimeout(None)
+            self.folders[-1].serve(sock)
         elif 0 < (host := purpose - Purpose.SIGN_OF_LIFE) <= len(channels := self.channels()):
             channels[host - 1].heard = time.monotonic()
 
@@ -400,6 +411,8 @@ class _Joiners:
                 devices=[other.devices for other in hosts],
                 hash_seed=hash_seed,
                 seed=seed,
+                top=str(self.bundle.top),
+                depth=len(Path(self.bundle.working_folder).parts),
                 tls=self._request.tls and bool(channels),
                 # gloo and NCCL can't lose a member.
                 goes_on=self._request.tls and bool(channels) and not self._request.require_all,
@@ -407,8 +420,8 @@ class _Joiners:
             for host, ready in enumerate(hosts)
         ]
         self._lobby.relay = open_relay(self._lobby.keys, starts[0])
-        for channel, start in zip(channels, starts[1:], strict=True):
-            channel.send(start)
+        self._began = time.time_ns()
+        self._send_starts(channels, starts)
         say(describe_start(starts[0]))
         log.note(describe_start(starts[0]))
         return starts[0]
@@ -416,6 +429,11 @@ class _Joiners:
     def restart(self, reason: str) -> Start:
         """Have the joiners start their ranks again. Returns the first host's own place."""
         starts = [msgspec.structs.replace(start, restart_reason=reason) for start in self._starts]
-        for channel, start in zip(self.channels(), starts[1:], strict=True):
-            channel.send(start)
+        self._send_starts(self.channels(), starts)
         return starts[0]
+
+    def _send_starts(self, channels: list[Channel], starts: list[Start]) -> None:
+        offers = Offers(self.bundle, self._began, is_restarted=bool(self.folders))
+        self.folders.append(FirstHostsFolder(offers, starts[0].names, say))
+        for channel, start in zip(channels, starts[1:], strict=True):
+            channel.send(start)

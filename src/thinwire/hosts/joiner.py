@@ -10,6 +10,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 
 from thinwire._base import log
 from thinwire._base.installing import refuse_old_torch
@@ -20,6 +21,7 @@ from thinwire._base.system.sockets import keep_alive
 from thinwire.errors import InputError
 from thinwire.hosts._cards import one_card
 from thinwire.hosts._channel import Channel
+from thinwire.hosts._files.hub import JoinersFolder
 from thinwire.hosts._files.sending import host_name
 from thinwire.hosts._meeting.entering import Entrance
 from thinwire.hosts._meeting.entering import connect as connect
@@ -131,7 +133,10 @@ def _run_ranks(entrance: Entrance, ready: Ready, name: str) -> None:
         say(describe_start(start))
         log.note(describe_start(start))
         keep_alive(channel.socket, lasting(start.silence))
-        call_store = partial(_call_store, invitation, address, start.silence)
+        call_store = partial(_call, invitation, address, start.silence, Purpose.STORE)
+        call_folder = partial(_call, invitation, address, start.silence, Purpose.FOLDER)
+        top = Path(entrance.receiver.working_folder, "../" * start.depth)
+        folder = partial(JoinersFolder, top, start.host, start.names, say, start.top, call_folder)
 
         def open_tunnel() -> int:
             tunnel = Tunnel(call_store, expected=2 * processes)  # torch may clone its store
@@ -152,7 +157,7 @@ def _run_ranks(entrance: Entrance, ready: Ready, name: str) -> None:
             first_address=first.host,
             import_folders=entrance.receiver.import_folders,
         )
-        ranks = stack.enter_context(Ranks(placement))
+        ranks = stack.enter_context(Ranks(placement, folder()))
         stack.callback((over := threading.Event()).set)
         probe = partial(_probe, channel, invitation, address, start.host, over)
         threading.Thread(target=probe, daemon=True).start()
@@ -163,13 +168,14 @@ def _run_ranks(entrance: Entrance, ready: Ready, name: str) -> None:
             ranks.end_for_restart()
             # The first tunnel's spare connections lead to the store of the first attempt.
             placement = replace(placement, start=again, store_port=open_tunnel())
-            ranks = stack.enter_context(Ranks(placement))
+            ranks = stack.enter_context(Ranks(placement, folder()))
             Watch(ranks, [channel], False, start.silence, say, answers).run()
     say(f"the run has ended well. Its results are on {start.names[0]}")
 
 
-def _call_store(invitation: Invitation, address: str, silence: float) -> ssl.SSLSocket:
-    sock = call(invitation, address, Purpose.STORE, silence)
+def _call(invitation: Invitation, address: str, silence: float, purpose: Purpose) -> ssl.SSLSocket:
+    sock = call(invitation, address, purpose, silence)
+    sock.settimeout(None)
     keep_alive(sock, lasting(silence))  # or a router may forget it while a rank loads its model
     return sock
 

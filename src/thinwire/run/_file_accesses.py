@@ -57,7 +57,7 @@ class Access(NamedTuple):
     is_exclusive: bool = False
 
 
-_NATIVE_WRITERS = {
+NATIVE_WRITERS = {
     "torch.serialization._open_zipfile_writer": 0,
     "safetensors.torch.serialize_file": 1,
     "safetensors.numpy.serialize_file": 1,
@@ -113,7 +113,7 @@ def watch_files(listener: Callable[[Access], None]) -> Callable[[], None]:
 
     def wrap(target: str, module: Any) -> None:
         if is_on:
-            around = functools.partial(write, _NATIVE_WRITERS[target])
+            around = functools.partial(write, NATIVE_WRITERS[target])
             undo.callback(patch(target, around, on=module))
 
     def stop() -> None:
@@ -122,7 +122,7 @@ def watch_files(listener: Callable[[Access], None]) -> Callable[[], None]:
         hook.__setstate__((operator.is_, (), None, None))  # a cheap function in C
         undo.close()
 
-    for target in _NATIVE_WRITERS:
+    for target in NATIVE_WRITERS:
         when_imported(target.rpartition(".")[0], functools.partial(wrap, target))
     hook: Any = functools.partial(on_event)
     sys.addaudithook(hook)

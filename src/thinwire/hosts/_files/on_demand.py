@@ -1,256 +1,235 @@
-"""The first host's launcher gives joiners the checkpoints that their scripts open.
+"""Which of the first host's files a joiner may fetch during a run, and the advice on all others.
 
-A script for one machine assumes one disk. It lists its output folder to find the newest checkpoint,
-or all ranks read the best model that rank 0 has saved. No list that is made before the start can
-know which file that will be. `run/_unedited/_fetching.py` has the joiner's side.
-
-Only checkpoints and the files that were written during the run go this way, and only if
-`Selection.why_not` lets them. Of any other path that a script misses, the error gets the name.
+No list that is made before the start can know which checkpoint a script will choose. But all ranks
+run one script, so a joiner needs what rank 0 uses. Its *evidence* decides: the files that it has
+read, and the checkpoints that it has listed or looked for. A joiner's request is no evidence.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import re
-import threading
-import time
-from collections.abc import Callable, Iterator
+from collections import Counter
 from pathlib import Path
-from typing import Any
 
-import msgspec
-
-from thinwire._base import log
 from thinwire._base.observing import explain
 from thinwire._base.printing import printable
+from thinwire._base.secrets import KEY_FOLDERS
 from thinwire._base.system.shell import command_line
 from thinwire.hosts._files.bundle import Bundle
-from thinwire.hosts._files.checkpoints import holds
-from thinwire.hosts._files.leftovers import ESCAPES, digest_of
+from thinwire.hosts._files.checkpoints import holds, is_weights
 from thinwire.hosts._files.listing import some
 from thinwire.hosts._files.remarks import place_to_send
-from thinwire.hosts._files.selection import MAX_BYTES, Selection, is_data, is_output_folder, is_text
-from thinwire.hosts._files.sending import tell_of_transfer
-from thinwire.run._unedited._questions import answer
-from thinwire.run._unedited._requests import (
-    ADVICE,
-    LAYOUT,
-    PIECE,
-    TOPIC,
-    WEIGHTS,
-    Entry,
-    Layout,
-    Reply,
-)
-from thinwire.units import format_size
+from thinwire.hosts._files.selection import Selection, is_output_folder
+from thinwire.run._unedited._requests import CHECKPOINT_NAME, OF_ONE_HOST, WEIGHTS, Use
 
 _MAX_NAMES = 6
 
+_MANY = 3
+"""So many files of one kind in a folder are a data set."""
+
 _OF_SYSTEM = re.compile(r"/(etc|proc|sys|dev|usr)\b")
-_HUB_CACHE = re.compile(r"(^|/)(models|datasets)--")
-
-_AT_REST = 0.3
-"""Seconds without a change, after which a file is taken to be written to its end."""
-
-_MAX_UNREST = 30.0
-"""Seconds after which a file that never rests, such as a log, goes as it is."""
 
 
-@contextlib.contextmanager
-def answering(store: Any, bundle: Bundle, say: Callable[[str], None]) -> Iterator[None]:
-    """Within, a thread answers the ranks that meet in this store."""
-    files = OnDemand(store, bundle, say)
-    ending = threading.Event()
-
-    def serve() -> None:
-        with log.surviving("sending checkpoints"):
-            answer(store, TOPIC, files.reply, ending)
-
-    thread = threading.Thread(target=serve, name="thinwire files", daemon=True)
-    thread.start()
-    try:
-        yield
-    finally:
-        ending.set()
-        thread.join(5.0)
-
-
-class OnDemand:
-    """Answers the questions of `_requests.py`, and keeps the advice in the store up to date.
+class Offers:
+    """The first host's decisions.
 
     Args:
-        store: The launcher's store.
         bundle: What the joiners have got before the start. With --no-send it has no command.
-        say: Prints a line.
+        began: When that was, in nanoseconds.
+        is_restarted: Whether ranks have run since then.
+
+    Attributes:
+        sends: False under --no-send.
+        unchanged: The names of the files that joiners are known to have as they are.
+        selection: Names the paths, and knows those that are never sent.
     """
 
-    def __init__(self, store: Any, bundle: Bundle, say: Callable[[str], None]):
-        self._store = store
-        self._say = say
-        self._sends = bool(bundle.command)
-        self._selection = selection = Selection(Path.cwd(), bundle.working_folder)
-        selection.asked.update(bundle.places)
-        self._began = time.time_ns()
-        self._missed: dict[str, None] = {}
-        self._unsent = bundle.unsent
-        self._outside = [name for name in bundle.outside if not _OF_SYSTEM.match(name)]
-        self._allowed: set[Path] = set()
-        depth = len(selection.root.parts) - len(selection.top.parts)
-        store.set(ADVICE, self._advice())
-        store.set(LAYOUT, msgspec.json.encode(Layout(str(selection.top), depth)))
-        # Last, since it may take a second, and the ranks are starting.
-        self._sent = {selection.path_of(file.name) for file in bundle.files}
+    def __init__(self, bundle: Bundle, began: int, is_restarted: bool = False):
+        self.sends = bool(bundle.command)
+        self.selection = Selection(Path.cwd(), bundle.working_folder)
+        self.selection.asked.update(bundle.places)
+        self._bundle = bundle
+        self._began = began
+        self._sent = {file.name for file in bundle.files}
+        self.unchanged = set() if is_restarted else self._sent
+        self._read: set[Path] = set()
+        self._above_read: set[Path] = set()
+        self._seen: set[str] = set()
+        self._listed: set[str] = set()
+        self._missed: dict[Path, None] = {}
+        self._is_of_checkpoints = functools.cache(self._holds_checkpoint)
 
-    def reply(self, question: list[Any]) -> bytes:
-        """Answer one question. Blocks."""
-        kind, name, *details = question
-        path = self._path_of(name)
-        if kind == "list":
-            return msgspec.json.encode(self._list(path) if path else {})
-        if kind == "stat":
-            return msgspec.json.encode(self._stat(path) if path else None)
-        if kind == "file":
-            return msgspec.json.encode(self._offer(path, *details) if path else Reply())
-        if kind == "piece":
-            return self._piece(path, *details)
-        if path is not None:
-            self._note_missed(path)
-        return self._advice().encode()
+    def note(self, path: Path, use: Use) -> None:
+        """Rank 0 uses this path."""
+        if use == "overwrite" or not os.path.exists(path) or self._is_sent(path):
+            return
+        self._seen.update(map(_form, [path, *path.parents]))
+        if use == "list":
+            self._listed.add(_form(path))
+        elif use in ("read", "append") and os.path.isfile(path):
+            self._read.add(path)
+            self._above_read.update(path.parents)
+        # Each rank may load its own part of a checkpoint.
+        if (is_weights(path) or path.name == ".metadata") and path.parent != self.selection.root:
+            self._listed.add(_form(path.parent))
 
-    def _path_of(self, name: str) -> Path | None:
-        """None outside the project and the places that the command names."""
-        # Each host loads a base model from the hub, also into a `cache_dir` of the project.
-        if ESCAPES.search(name) or _HUB_CACHE.search(name):
-            return None
-        selection = self._selection
-        path = selection.path_of(name)
-        return path if any(map(path.is_relative_to, [selection.top, *selection.asked])) else None
-
-    def _list(self, folder: Path) -> dict[str, Entry]:
-        entries: dict[str, Entry] = {}
+    def unsent_in(self, folder: Path) -> list[Path]:
+        """The entries that joiners haven't got, and that rank 0's evidence could offer."""
         with contextlib.suppress(OSError):
-            names = sorted(filter(is_text, os.listdir(folder)))
-            is_all = self._is_of_checkpoints(folder)
-            for path in (folder / x for x in names if x[0] != "." and not _HUB_CACHE.match(x)):
-                with contextlib.suppress(OSError):  # the script may just have removed it
-                    if entry := self._describe(path, is_all):
-                        entries[path.name] = entry
-        return entries
+            names = [name for name in sorted(os.listdir(folder)) if not OF_ONE_HOST.search(name)]
+            start = f"{self.name_of(folder)}/".removeprefix("./")
+            paths = [folder / name for name in names if start + name not in self.unchanged]
+            paths = list(filter(self._is_unsent, paths))
+            return [x for x in paths if x.name[0] != "." or self._is_of_checkpoints(folder)]
+        return []
 
-    def _describe(self, path: Path, is_any_file: bool) -> Entry | None:
-        if not self._sends:
-            is_saved = WEIGHTS.search(path.name) and self._is_new(path)
-            return Entry("withheld", 0, 0, 0, is_new=True) if is_saved else None
-        if not os.path.isdir(path):
-            is_shown = (is_any_file or WEIGHTS.search(path.name)) and self._may_go(path)
-            return self._entry(path) if is_shown else None
-        has_weights = holds(path, self._is_unsent)
-        if has_weights is False or self._selection.why_not(path):
-            return None
-        entry = self._entry(path)
-        entry.kind = "folder" if has_weights else "large"
-        entry.is_new = holds(path, lambda file: not self._is_new(file)) is False
-        return entry
+    def is_settled(self, path: Path, use: Use) -> bool:
+        """Whether a joiner needn't wait for further evidence about this use."""
+        if use != "list":
+            return self.is_offered(path)
+        # In any other folder, rank 0 may go on to read the files one after the other.
+        is_for_checkpoints = path == self.selection.root or self._is_of_checkpoints(path)
+        return is_for_checkpoints and _form(path) in self._listed
 
-    def _is_of_checkpoints(self, folder: Path) -> bool:
-        """Whether all its files belong to checkpoints, as does one that names the newest."""
-        selection = self._selection
-        if selection.root.is_relative_to(folder):
+    def is_offered(self, path: Path) -> bool:
+        """Whether the evidence lets a joiner have a file from before the run, or see a folder."""
+        real = self.resolved(path)
+        is_seen = _form(path) in self._seen or _form(path.parent) in self._listed
+        if os.path.isdir(real):
+            is_wanted = real in self._above_read or (is_seen and holds(real, self._is_unsent))
+        elif real.name[0] == ".":
+            is_wanted = is_seen and self._is_of_checkpoints(real.parent)
+        else:
+            is_saved = WEIGHTS.search(real.name) or self._is_of_checkpoints(real.parent)
+            is_wanted = real in self._read or (is_seen and is_saved)
+        return bool(is_wanted) and not self.why_not(real)
+
+    def listing(self, folder: Path) -> list[Path]:
+        """The entries that a joiner's listing is to show."""
+        paths = self.unsent_in(folder)
+        offered = set(filter(self.is_offered, paths))
+        lacking = [x for x in paths if x not in offered and x.suffix and os.path.isfile(x)]
+        if any(self.selection.name_of(x) not in self._sent_folders for x in {*paths} - offered):
+            self.note_missed(folder, "list")
+        # Rank 0 may have looked at one sample, which must not pass for the whole data set.
+        kinds = Counter(path.suffix for path in lacking)
+        return [
+            x for x in sorted(offered) if kinds[x.suffix] < _MANY or CHECKPOINT_NAME.search(x.name)
+        ]
+
+    def resolved(self, path: Path) -> Path:
+        """The path without its links, unless they lead out of the project."""
+        real = Path(os.path.realpath(path))
+        return real if real.is_relative_to(self.selection.top) else path
+
+    def is_inside(self, path: Path) -> bool:
+        """Whether a path lies in the project, or in a place that the command names."""
+        return any(map(path.is_relative_to, [self.selection.top, *self.selection.asked]))
+
+    def why_not(self, path: Path) -> str:
+        """Why a path stays here whatever the evidence; empty if it may go."""
+        if not self.sends:
+            return "--no-send keeps it there"
+        if not self.is_inside(path) or not KEY_FOLDERS.isdisjoint(self._parts_of(path)):
+            return "it lies outside the project"
+        if self.selection.is_secret(path):
+            return "it seems to hold a token or password"
+        # What is hidden goes wherever its folder may, if the run has written or loaded it.
+        while any(part[0] == "." for part in self._parts_of(path)) and not path.is_symlink():
+            if (path := path.parent) == self.selection.top:
+                return ""
+        return self.selection.why_not(path)
+
+    def may_be_changed(self, path: Path) -> bool:
+        """Whether a joiner's script may write here: in the project, and nowhere else."""
+        selection = self.selection
+        real = Path(os.path.realpath(path.parent), path.name)
+        # An output folder that the command names may be a link to a second disk.
+        named = [
+            Path(os.path.realpath(x)) for x in selection.asked if x.is_relative_to(selection.top)
+        ]
+        is_inside = any(map(real.is_relative_to, [selection.top, *named]))
+        if not is_inside or not path.is_relative_to(selection.top) or OF_ONE_HOST.search(str(real)):
             return False
-        return bool(holds(folder, lambda x: folder in x.parents[:2] and self._is_unsent(x)))
+        is_private = selection.is_installed(real) or selection.is_secret(real)
+        return not is_private and KEY_FOLDERS.isdisjoint(self._parts_of(real))
+
+    def was_sent(self, name: str) -> bool:
+        """Whether joiners have got this file before the start."""
+        return name in self._sent
+
+    def name_of(self, path: Path) -> str:
+        """A joiner's name for a path. Below a named place, a hidden name stays as it is."""
+        selection = self.selection
+        above = () if path.is_relative_to(selection.top) else path.parents
+        if place := next((x for x in above if x in selection.asked), None):
+            return f"{selection.name_of(place)}/{path.relative_to(place).as_posix()}"
+        return selection.name_of(path)
+
+    def _parts_of(self, path: Path) -> tuple[str, ...]:
+        return Path(self.name_of(path)).parts
+
+    @functools.cached_property
+    def _sent_folders(self) -> set[str]:
+        folders = {name.rpartition("/")[0] for name in self._sent}
+        return {x.as_posix() for name in folders for x in (Path(name), *Path(name).parents)}
+
+    def _is_sent(self, file: Path) -> bool:
+        if self.selection.name_of(file) not in self._sent:
+            return False
+        with contextlib.suppress(OSError):  # the ranks' first start may have changed it
+            return file.stat().st_ctime_ns < self._began
+        return False
 
     def _is_unsent(self, file: Path) -> bool:
-        return file not in self._sent or self._is_new(file)
+        return not self._is_sent(file)
 
-    def _is_new(self, path: Path) -> bool:
-        status = path.stat()
-        # An archive may have given a file a date in the future.
-        times = (status.st_mtime_ns, status.st_ctime_ns)
-        return any(self._began <= moment <= time.time_ns() + 10**10 for moment in times)
-
-    def _may_go(self, file: Path) -> bool:
-        if not os.path.isfile(file) or not self._is_unsent(file):
+    def _holds_checkpoint(self, folder: Path) -> bool:
+        """Whether all its files belong to checkpoints, as does one that names the newest."""
+        if self.selection.root.is_relative_to(folder):
             return False
-        return file.stat().st_size <= MAX_BYTES and not self._selection.why_not(file)
+        return bool(holds(folder, lambda file: folder in file.parents[:2] and is_weights(file)))
 
-    def _entry(self, path: Path) -> Entry:
-        status = path.stat()
-        times = (status.st_mtime_ns, status.st_ctime_ns)
-        return Entry("file", status.st_size, *times, self._is_new(path))
+    # The advice.
 
-    def _stat(self, file: Path) -> Entry | None:
+    def note_missed(self, path: Path, use: Use) -> None:
+        """A joiner's script doesn't get a path that this host has."""
+        selection = self.selection
         with contextlib.suppress(OSError):
-            if self._may_go(file):
-                return self._describe(
-                    file, self._is_new(file) or self._is_of_checkpoints(file.parent)
-                )
-        return None
-
-    def _offer(self, file: Path, digest: str) -> Reply:
-        entry = self._stat(file)
-        if entry is None or entry.kind == "withheld":
-            return Reply(entry)
-        with contextlib.suppress(OSError):
-            entry = self._at_rest(file)
-            if digest and digest == digest_of(file):
-                return Reply(entry, is_same=True)
-            self._allowed.add(file)
-            name = printable(self._selection.shown(file), lines=False)
-            text = f"sending {name}, {format_size(entry.size)}, which a joiner's script opens"
-            tell_of_transfer(text, entry.size, self._say)
-            return Reply(entry)
-        return Reply()
-
-    def _at_rest(self, file: Path) -> Entry:
-        until = time.monotonic() + _MAX_UNREST
-        entry = self._entry(file)
-        while abs(time.time() - entry.modified_ns * 1e-9) < _AT_REST and time.monotonic() < until:
-            time.sleep(_AT_REST / 3)
-            entry = self._entry(file)
-        return entry
-
-    def _piece(self, file: Path | None, offset: int) -> bytes:
-        if file in self._allowed:
-            with contextlib.suppress(OSError), open(file, "rb") as stream:
-                stream.seek(offset)
-                return stream.read(PIECE)
-        return b""
-
-    def _note_missed(self, path: Path) -> None:
-        selection = self._selection
-        with contextlib.suppress(OSError):
-            if not is_data(path) or not selection.send_adds(path):
+            if path in self._missed or path == selection.root or not selection.send_adds(path):
                 return
             # Each script makes its output folder, and looks whether it is there.
             is_output = os.path.isdir(path) and (is_output_folder(path) or self._is_fresh(path))
-            if is_output and (self._sends or not holds(path, self._is_unsent)):
+            if is_output and (self.sends or not holds(path, self._is_unsent)):
                 return
-            if (name := selection.shown(place_to_send(path, selection))) not in self._missed:
-                self._missed[name] = None
-                explain(f"a joiner's script has looked for {some([name])}, which isn't sent")
-                self._store.set(ADVICE, self._advice())
+            explain(f"a joiner's script has looked for {some([selection.shown(path)])}, in vain")
+            self._missed[place_to_send(path, selection)] = None
 
     def _is_fresh(self, folder: Path) -> bool:
         """Whether it is empty, or was filled during this run."""
-        return all(map(self._is_new, folder.iterdir()))
+        return all(path.lstat().st_ctime_ns >= self._began for path in folder.iterdir())
 
-    def _advice(self) -> str:
+    def advice(self) -> str:
+        """The sentences on what joiners lack, for the error of a failed rank."""
         sentences = [self._advice_on_unsent()]
-        if self._outside:
+        if outside := [name for name in self._bundle.outside if not _OF_SYSTEM.match(name)]:
             sentences.append(
-                f"The code names {some(self._outside, _MAX_NAMES)} outside the working folder, "
+                f"The code names {some(outside, _MAX_NAMES)} outside the working folder, "
                 "where --send can't put it. If the script needs that, make the path an argument"
             )
         return ". ".join(filter(None, sentences))
 
     def _advice_on_unsent(self) -> str:
         # What a script has been seen to miss comes first.
-        names = list(dict.fromkeys([*self._missed, *self._unsent]))
+        missed = map(self.selection.shown, list(self._missed))
+        names = list(dict.fromkeys([*missed, *self._bundle.unsent]))
         if not names:
             return ""
         listed = some(names, _MAX_NAMES)
-        if not self._sends:
+        if not self.sends:
             return (
                 f"With --no-send, joiners don't get {listed}. If the script needs that, copy it to "
                 "each joiner, or give --send in place of --no-send"
@@ -260,3 +239,8 @@ class OnDemand:
             f"Joiners didn't get {listed}. If the script needs that, start the run with "
             f"{printable(command_line(words), lines=False)}"
         )
+
+
+def _form(path: Path) -> str:
+    """Equal for rank 0's part of a checkpoint and for another rank's, which differ by a number."""
+    return re.sub(r"\d+", "0", str(path))

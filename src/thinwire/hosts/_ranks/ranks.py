@@ -21,6 +21,7 @@ from thinwire._base.system.signals import CAN_INTERRUPT, ENDINGS, describe_exit
 from thinwire.errors import InputError
 from thinwire.hosts._cards import card_names
 from thinwire.hosts._channel import EndedError, StoppedError
+from thinwire.hosts._files.folder import Folder
 from thinwire.hosts._messages import MAX_PROCESSES, Ready
 from thinwire.hosts._ranks.placement import Placement, ranks_of
 from thinwire.run._unedited._created import set_aside
@@ -95,12 +96,14 @@ class Ranks:
     """Starts the ranks in a `with`, whose end leaves none of them and nothing that they started.
 
     Attributes:
+        folder: Shows these ranks the other hosts' files, inside the `with`.
         mailbox: What these ranks and the launcher tell each other, inside the `with`.
         at_end: Called when the ranks have ended, while the mailbox can still be read.
     """
 
-    def __init__(self, placement: Placement):
+    def __init__(self, placement: Placement, folder: Folder):
         self._placement = placement
+        self.folder = folder
         self._trees: list[ProcessTree] = []
         self._numbers = ranks_of(placement.start, placement.start.host)
         self._is_stopped = False
@@ -120,10 +123,12 @@ class Ranks:
         try:
             for index, rank in enumerate(self._numbers):
                 variables = placement.variables(index) | self.mailbox.variables(rank)
+                variables |= self._of_folder
                 self._trees.append(ProcessTree(command, env=variables, cwd=placement.folder))
         except BaseException:
             self._kill()
             raise
+        self.folder.first_runs = lambda: self.first_runs
         return self
 
     def _open_mailbox(self) -> None:
@@ -136,6 +141,7 @@ class Ranks:
         try:
             for file in (mailbox.alone, mailbox.stop, mailbox.saved, mailbox.rescue, *self._errors):
                 file.reserve()
+            self._of_folder = self.folder.open(mailbox, sum(start.processes))
         except OSError:
             self._scratch.remove()
             raise
@@ -188,6 +194,7 @@ class Ranks:
     def _kill(self) -> None:
         for tree in self._trees:
             tree.kill()
+        self.folder.close()
         self._unwatch_terminal()
         clean_run_folder(self.mailbox, discard=False)
         self._scratch.remove()
@@ -198,6 +205,7 @@ class Ranks:
         At SIGTERM a script might save a checkpoint, from which the next attempt would resume."""
         for tree in self._trees:
             tree.kill()
+        self.folder.close(discard=True)
         clean_run_folder(self.mailbox, discard=True)
         remove_abandoned()  # the killed ranks' own folders, which hold nothing of the script's
         for line in set_aside(self.mailbox, self._placement.folder):
@@ -240,6 +248,7 @@ class Ranks:
         start = self._placement.start
         ranks = list(ranks_of(start, host))
         self.mailbox.lost(host).write([start.names[host], ranks, str(error), error.needs_lost_rank])
+        self.folder.drop(host)
 
     def finish_alone(self) -> bool:
         """Wait for this host's first rank, which saves if it can't go on. Whether it ended well."""
@@ -295,4 +304,4 @@ class Ranks:
                 return Failure(
                     f"{text}. {disk}" if disk else text, code if _is_scripts_own(code) else 1
                 )
-        return None
+        return Failure(reason) if (reason := self.folder.failure()) else None

@@ -221,6 +221,7 @@ class Watch:
         log.said(str(error))
         for channel in self._channels:
             channel.end(str(error))
+            self._ranks.folder.drop(self._hosts[channel])
         self._say(f"{error}\nthis machine finishes alone if the training is over, or else saves")
         if not self._ranks.finish_alone():
             failure = self._ranks.failure()
@@ -258,7 +259,7 @@ class Watch:
             records = log.follow()
             if not self._is_first:
                 self._channels[0].send_log(records)
-            if not self._is_first and not reported and are_done:
+            if not self._is_first and not reported and are_done and self._ranks.folder.finish():
                 self._channels[0].send(Done())
                 reported = True
                 self._say("this machine has done its part, and may leave")

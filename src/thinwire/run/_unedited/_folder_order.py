@@ -151,7 +151,7 @@ class FirstHostsOrder:
         with plain(path) as listing:
             entries = {entry.name: entry for entry in listing}
         names = _in_order(entries, self._order(folder, list(entries)))
-        return _Listing(entries[name] for name in names)
+        return Listing(entries[name] for name in names)
 
     def _shared_folder(self, path: Any) -> Path | None:
         """The absolute path, if the first host has this folder too."""
@@ -191,10 +191,10 @@ class FirstHostsOrder:
         return []
 
 
-class _Listing:
+class Listing:
     """Entries, with the methods of what `os.scandir` returns."""
 
-    def __init__(self, entries: Iterable[os.DirEntry[str]]):
+    def __init__(self, entries: Iterable[Any]):
         self._entries = iter(entries)
 
     def __iter__(self) -> Self:

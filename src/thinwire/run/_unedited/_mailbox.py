@@ -4,7 +4,7 @@ They use files in one temporary folder, since a file also reaches a Python that 
 started, and outlasts a rank that is killed. The launcher's side is in `hosts/_ranks`.
 
 A failure. The rank writes `error`. Its launcher tells that to all hosts, which end their ranks.
-It adds the sentence in `advice`, which names the files that joiners lack (`_starting.py`).
+It adds the sentence in `advice`, which names the files that joiners lack (`hosts/_files/hub.py`).
 
 A long wait (`wire/_stalls.py`). A rank writes into `stalls` which ranks keep it waiting, and its
 launcher names their hosts. `can_save` exists once the host's first rank has weights to rescue.

@@ -1,29 +1,30 @@
-"""What a joiner's ranks ask the first host's launcher about its files. It imports no torch.
+"""How ranks and launchers ask each other about files. It imports no torch.
 
-The ranks' side is `_fetching.py`, and the launcher's side is `hosts/_files/on_demand.py`. A name is
-a path relative to the joiner's folder, with "/".
-
-    ["list", folder]              the folder's checkpoints, as a dict of `Entry` by name
-    ["stat", name]                the `Entry` of a file that may be fetched, or null
-    ["file", name, digest]        a `Reply`; `digest` is that of the joiner's copy, or ""
-    ["piece", name, offset]       up to `PIECE` bytes of a file that a `Reply` has offered
-    ["missed", name]              the script lacks this path. The answer is the new advice
+A request is the name of a method and its arguments, and each gets one reply. A rank
+(`_one_folder.py`) asks only its own launcher (`hosts/_files/folder.py`). What it must know in each
+step, it reads without a request: from the `Board`, and from the marks of outdated paths.
 """
 
 from __future__ import annotations
 
+import contextlib
+import hashlib
+import mmap
+import os
 import re
-from typing import Literal
+import socket
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Literal
 
 import msgspec
 
-TOPIC = "thinwire/files"
+from thinwire.errors import ThinwireError
 
-LAYOUT = f"{TOPIC}/layout"
-"""The key of the `Layout`."""
+SETUP = "THINWIRE_FOLDER"
+"""The variable that holds a rank's `Setup`."""
 
-ADVICE = f"{TOPIC}/advice"
-"""The key of a sentence on what joiners lack, which belongs into the error of a failed rank."""
+SENT = "sent.json"
+"""Lies beside the board, with the names of the files of which rank 0 needn't give evidence."""
 
 RECEIVED = ".thinwire-received.json"
 """Marks a folder as a joiner's own, and lists the files that were sent into it."""
@@ -31,52 +32,128 @@ RECEIVED = ".thinwire-received.json"
 SET_ASIDE = ".set-aside"
 """Scripts don't look into a hidden folder, and no host sends or compares this one."""
 
-PIECE = 4 << 20
-"""torch's store takes values of up to 8 MB."""
-
-WEIGHTS = re.compile(r"\.(pt|pth|ckpt|chkpt|checkpoint|state|safetensors|bin|pkl|tar)$")
+WEIGHTS = re.compile(r"\.(pt|pth|ckpt|chkpt|checkpoint|state|safetensors|distcp|bin|pkl|tar)$")
 
 CHECKPOINT_NAME = re.compile(
     r"best|last|latest|final|checkpoint|ckpt|snapshot|model|weights|state|optim|epoch|step|iter",
     re.I,
 )
 
+OF_ONE_HOST = re.compile(
+    r"(^|[/\\])(__pycache__|site-packages|\.git|\.set-aside|\.thinwire-[^/\\]*|(models|datasets)--"
+    r"[^/\\]*|thinwire_\d+(\.\d+)?\.pt|[^/\\]*\.lock)([/\\]|$)|[\0\ud800-\udfff]"
+)
+"""Paths that never travel during a run. Each host loads a base model from the hub, also into a
+`cache_dir` of the project, and thinwire sends a rank's state by itself."""
 
-class Layout(msgspec.Struct):
-    """Where the first host's files lie.
+Use = Literal["probe", "stat", "list", "read", "append", "overwrite", "move"]
+"""What a script is about to do with a path. A probe needs no content, as in `os.lstat`."""
 
-    Attributes:
-        top: The first host's folder that a joiner's folder stands for.
-        depth: The levels by which the working folder lies below it.
-    """
+UNSENT, UNSHOWN, HELD, INTERVALS = range(4)
+"""The places on the `Board`:
 
-    top: str
-    depth: int
+* whether some host doesn't know yet of a change here;
+* whether a change of another host isn't on this disk yet;
+* whether a joiner waits to see if rank 0 uses a file too. Rank 0 resets that when it waits itself;
+* for each rank, its *interval*, which is the number of collectives that it has made.
+"""
 
-
-class Entry(msgspec.Struct, array_like=True):
-    """A file that a joiner may fetch, or a folder that leads to a checkpoint.
-
-    Attributes:
-        kind: "large" is a folder with too many files to tell. "withheld" is a new file under
-            --no-send.
-        is_new: Whether it was written during this run. A folder is new if it holds nothing older.
-    """
-
-    kind: Literal["file", "folder", "large", "withheld"]
-    size: int
-    modified_ns: int
-    changed_ns: int
-    is_new: bool
+_stat = os.stat  # a rank patches that name
 
 
-class Reply(msgspec.Struct):
-    """Whether a joiner gets a file.
+class UnavailableError(ThinwireError):
+    """A file's current content can't be had. It is no `OSError`, which scripts take for "not there"
+    and go on."""
+
+
+class Setup(msgspec.Struct):
+    """What a launcher tells its ranks.
 
     Attributes:
-        entry: The file as it is now; None if it is missing or isn't sent.
-        is_same: Whether the joiner's copy has its content.
+        address: The host and port of the launcher's listener.
+        token: Admits a rank there.
+        state: The folder with the board and the marks.
+        roots: The folders whose content all hosts see, the project's first.
+        first_top: On a joiner, the project's folder on the first host; otherwise empty.
     """
 
-    entry: Entry | None = None
-    is_same: bool = False
+    address: tuple[str, int]
+    token: str
+    state: str
+    roots: list[str]
+    first_top: str
+
+
+class Board:
+    """Integers in memory that all processes of a host share, as `values`."""
+
+    def __init__(self, state: str):
+        with open(os.path.join(state, "board"), "r+b") as file:
+            self._memory = mmap.mmap(file.fileno(), 0)
+        self.values = memoryview(self._memory).cast("q")
+
+    def close(self) -> None:
+        """Let go of the file, since Windows deletes none that is mapped."""
+        shared, self.values = self.values, memoryview(bytearray(self.values)).cast("q")
+        shared.release()
+        self._memory.close()
+
+
+def marks_in(state: str, folder: str) -> str:
+    """The folder with an empty file for each entry of `folder` that another host has changed."""
+    return os.path.join(state, hashlib.sha256(os.fsencode(folder)).hexdigest()[:32])
+
+
+def mark_of(state: str, path: str) -> str:
+    """That empty file."""
+    folder, name = os.path.split(path)
+    return os.path.join(marks_in(state, folder), name)
+
+
+def signature(path: str | os.PathLike[str]) -> tuple[int, ...]:
+    """Changes whenever a file does. It is empty for a missing one."""
+    with contextlib.suppress(OSError):
+        status = _stat(path)
+        return status.st_size, status.st_mtime_ns, status.st_ino
+    return ()
+
+
+def ask(sock: socket.socket, *request: Any) -> Any:
+    """Return the reply. Blocks. Raises an `UnavailableError`, or an OSError of the connection."""
+    send(sock, request)
+    error, reply = receive(sock)
+    if error:
+        raise UnavailableError(error)
+    return reply
+
+
+def serve(sock: socket.socket, methods: Sequence[Callable[..., Any]]) -> None:
+    """Answer requests for these methods until the connection ends. Blocks."""
+    by_name = {method.__name__: method for method in methods}
+    with contextlib.suppress(OSError):
+        while True:
+            name, *arguments = receive(sock)
+            try:
+                send(sock, ["", by_name[name](*arguments)])
+            except UnavailableError as error:
+                send(sock, [str(error), None])
+
+
+def send(sock: socket.socket, value: Any) -> None:
+    """Send one message."""
+    data = msgspec.msgpack.encode(value)
+    sock.sendall(len(data).to_bytes(4, "little") + data)
+
+
+def receive(sock: socket.socket) -> Any:
+    """The next message. Blocks."""
+    size = int.from_bytes(b"".join(_pieces(sock, 4)), "little")
+    return msgspec.msgpack.decode(b"".join(_pieces(sock, size)))
+
+
+def _pieces(sock: socket.socket, size: int) -> Iterator[bytes]:
+    while size:
+        if not (piece := sock.recv(min(size, 1 << 18))):
+            raise ConnectionResetError("the connection has ended")
+        size -= len(piece)
+        yield piece

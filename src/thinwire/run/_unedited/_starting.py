@@ -3,16 +3,14 @@ several ranks change about the training."""
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import os
 import sys
 import time
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any
 
-import msgspec
 from torch import nn
 
 from thinwire._base.observing import tell
@@ -29,11 +27,9 @@ from thinwire.loop.interface import (
     sharded_loaders,
 )
 from thinwire.run._unedited._agreement import Facts, Source, compare_ranks, source_of
-from thinwire.run._unedited._fetching import FirstHostsFiles
 from thinwire.run._unedited._folder_order import FirstHostsOrder, answer_listings, roots_of
-from thinwire.run._unedited._joiners_files import JoinersFiles, WrittenFiles
 from thinwire.run._unedited._mailbox import Mailbox
-from thinwire.run._unedited._requests import ADVICE, LAYOUT, Layout
+from thinwire.run._unedited._one_folder import follow_script
 from thinwire.run._unedited._resuming import Resuming
 from thinwire.run._unedited._seeding import Seeding, launchers_seed
 from thinwire.wire._waiting import meets_all_ranks
@@ -51,21 +47,20 @@ class Start:
     Args:
         arguments: The arguments of the script.
         quiet: Whether to leave out the lines about the batch and the steps.
+        mailbox: Leads to the launcher.
 
     Attributes:
         same_samples: Whether the ranks together train on as many samples as one host would. It is
             None where that is unknown, as in a script's own loop.
     """
 
-    def __init__(self, arguments: Sequence[str], quiet: bool):
+    def __init__(self, arguments: Sequence[str], quiet: bool, mailbox: Mailbox):
         self._arguments = arguments
         self._quiet = quiet
         self._store: Any = None
         self._order: FirstHostsOrder | None = None
-        self._files: FirstHostsFiles | None = None
-        self._parts: JoinersFiles | WrittenFiles | None = None
         self._resuming: Resuming | None = None
-        self._mailbox = Mailbox.of_rank()
+        self._mailbox = mailbox
         self._model: weakref.ref[nn.Module] | None = None
         self._seeding: Seeding | None = None
         self._sources: weakref.WeakKeyDictionary[Any, Source] = weakref.WeakKeyDictionary()
@@ -87,20 +82,9 @@ class Start:
             seeding.install()
         store = launchers_store()
         is_joiner = os.environ.get("GROUP_RANK") != "0"
-        arguments = list(self._arguments)
-        layout = None
-        if store is not None and self._mailbox.folder and store.check([LAYOUT]):
-            text, advice = store.multi_get([LAYOUT, ADVICE])
-            layout = msgspec.json.decode(text, type=Layout)
-            arguments.append("../" * layout.depth)  # the project's folder is listed alike too
-            self._mailbox.advice.write(advice.decode())
-        if layout is not None and is_joiner:
-            self._files = FirstHostsFiles(launchers_store, layout, self._mailbox)
-            # First, so that the order below holds for its placeholders too.
-            atexit.register(self._files.install().close)
-            self._parts = WrittenFiles(launchers_store, self._files)
-        elif layout is not None and rank() == 0:
-            self._parts = JoinersFiles(store, layout.top)
+        # First, so that the order below holds for placeholders too.
+        project = follow_script(rank(), size(), self._mailbox)
+        arguments = [*self._arguments, *project]  # the project's folder is listed alike too
         if store is not None and rank() == 0:
             answer_listings(store, roots_of(arguments), is_last=not is_child)
         elif store is not None and is_joiner:
@@ -122,11 +106,6 @@ class Start:
 
     def on_start(self, model: nn.Module) -> None:
         """A method has begun to train this model."""
-        # Only from the first training on, since each host may build its own caches before.
-        if self._parts is not None:
-            self._parts.install()
-            atexit.register(self._parts.close)
-            self._parts = None
         if self._resuming is not None:
             self._resuming.on_start()
         if self._seeding is not None:
@@ -148,8 +127,7 @@ class Start:
     def _on_wrap(self, init: Any, *args: Any, **kwargs: Any) -> None:
         if self._resuming is not None:
             self._resuming.on_wrap()
-        with self._explaining():  # other data may have given the model another shape
-            init(*args, **kwargs)
+        init(*args, **kwargs)
         if self._seeding is not None:
             self._seeding.on_wrap()
 
@@ -178,12 +156,11 @@ class Start:
         assert self._resuming is not None
         source = self._source(schedule)
         advice = self._mailbox.advice.read() or ""
-        with self._explaining():
-            ranks = compare_ranks(
-                self._share, source, self._config, schedule, speaks, self._resuming.loads, advice
-            )
-            model = self._model and self._model()
-            self._resuming.check([facts.loads for facts in ranks], model, self._share)
+        ranks = compare_ranks(
+            self._share, source, self._config, schedule, speaks, self._resuming.loads, advice
+        )
+        model = self._model and self._model()
+        self._resuming.check([facts.loads for facts in ranks], model, self._share)
         if self._order is not None:
             self._order.on_training()
         self.same_samples = same_samples(ranks, schedule)
@@ -191,17 +168,6 @@ class Start:
         if text and speaks and not self._quiet and text not in self._said:
             self._said.append(text)
             tell(text)
-
-    @contextlib.contextmanager
-    def _explaining(self) -> Iterator[None]:
-        """An error within may come from what a joiner's script has missed since its start."""
-        try:
-            yield
-        except Exception:
-            with contextlib.suppress(RuntimeError):  # the launcher has gone
-                if self._store is not None and self._store.check([ADVICE]):
-                    self._mailbox.advice.write(self._store.get(ADVICE).decode())
-            raise
 
     def _source(self, schedule: Schedule | None) -> Source:
         """The trainer's data, or else the largest data set of the loaders that are being read."""

@@ -275,7 +275,7 @@ class _Watch:
         self._has_own_exchange = False
         self.rescue = Rescue(mailbox, report.close)
         self.stopping = Stopping(mailbox, self.rescue)
-        self._start = Start(program.arguments, request.quiet)
+        self._start = Start(program.arguments, request.quiet, mailbox)
         # Not by an audit hook, which can't be removed and would slow down every step.
         self._watching = [
             patch("subprocess.Popen.__init__", self._on_popen),

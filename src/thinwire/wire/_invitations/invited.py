@@ -53,6 +53,8 @@ class Purpose(IntEnum):
     """To get the present run's invitation. A lasting secret admits to this, and to nothing else."""
     FAREWELL = 1003
     """To say why a joiner leaves, after its first connection was lost."""
+    FOLDER = 1004
+    """To see the files that the ranks of other hosts write."""
 
 
 class WrongHostError(RendezvousError):

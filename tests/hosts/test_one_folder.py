@@ -1,0 +1,674 @@
+"""All hosts see one folder. Their launchers run in this process, and a test's body plays the script
+of each rank in turn."""
+
+import contextlib
+import functools
+import glob
+import os
+import random
+import re
+import shutil
+import socket
+import threading
+import time
+from pathlib import Path
+
+import msgspec
+import numpy as np
+import pytest
+
+from thinwire._base import clock
+from thinwire.hosts._files import folder as launchers
+from thinwire.hosts._files import hub
+from thinwire.hosts._files.bundle import make_bundle
+from thinwire.hosts._files.leftovers import leftovers_in, removed_here
+from thinwire.hosts._files.on_demand import Offers
+from thinwire.run._unedited import _requests as requests
+from thinwire.run._unedited._mailbox import Mailbox
+from thinwire.run._unedited._one_folder import OneFolder
+from thinwire.run._unedited._requests import RECEIVED, UnavailableError
+
+
+def write(folder, files):
+    for name, text in files.items():
+        Path(folder, name).parent.mkdir(parents=True, exist_ok=True)
+        Path(folder, name).write_text(text)
+
+
+class Asleep(threading.local):
+    """A rank hears only of the calls that are made in its name."""
+
+    is_inside = True
+
+
+class Run:
+    def __init__(self, first, tmp_path, stack):
+        self.first = first
+        self.tops = [first, tmp_path / "b", tmp_path / "c"]
+        self.joiner = self.tops[1]
+        self.mailboxes = [Mailbox(str(tmp_path / f"mailbox{host}")) for host in range(3)]
+        self.lines = []
+        self.ranks = []
+        self.stack = stack
+
+    def start(self, *arguments, own=None, sends=True, is_users=False, top=None, trains=True):
+        bundle = make_bundle(["t.py", *arguments], files=sends, for_ranks=True)
+        names = ["a", "b", "c"]
+        self.hub = hub.FirstHostsFolder(Offers(bundle, time.time_ns()), names, self.lines.append)
+        self.hub.first_runs = lambda: False  # or it would hold a joiner's requests
+        self.folders = [self.hub]
+        for host in (1, 2):
+            self.tops[host].mkdir(exist_ok=True)
+            write(self.tops[host], (own or {}) | ({} if is_users else {RECEIVED: "[]"}))
+            for name in bundle.folders:
+                (self.tops[host] / name).mkdir(parents=True, exist_ok=True)
+            place = self.tops[host], host, names, self.lines.append, top or str(self.first)
+            self.folders.append(hub.JoinersFolder(*place, self._call))
+        for host, (folder, mailbox) in enumerate(zip(self.folders, self.mailboxes, strict=True)):
+            os.mkdir(mailbox.folder)
+            text = folder.open(mailbox, 3)[requests.SETUP]
+            self.stack.callback(folder.close)
+            self.ranks.append(OneFolder(msgspec.json.decode(text, type=requests.Setup), host))
+        self.scripts = self.stack.enter_context(contextlib.ExitStack())
+        for rank in self.ranks:
+            rank._thread = Asleep()
+            self.scripts.enter_context(rank.install())
+        if trains:
+            self.train()
+        return bundle
+
+    def _call(self):
+        ours, theirs = socket.socketpair()
+
+        def serve():
+            with theirs, contextlib.suppress(OSError):
+                self.hub.serve(theirs)
+
+        threading.Thread(target=serve, daemon=True).start()
+        return ours
+
+    def train(self):
+        for mailbox in self.mailboxes:
+            mailbox.started.write()
+
+    @contextlib.contextmanager
+    def __call__(self, rank):
+        """Within, the test is that rank's script."""
+        self.ranks[rank]._thread.is_inside = False
+        try:
+            with contextlib.chdir(self.tops[rank]):
+                yield
+        finally:
+            self.ranks[rank]._thread.is_inside = True
+
+    def on_all(self, script):
+        results = []
+        for rank in range(3):
+            with self(rank):
+                results.append(script())
+        return results
+
+    def barrier(self):
+        functools.reduce(lambda inner, x: lambda: x.meet(inner), self.ranks, lambda: None)()
+
+    def finish(self, *hosts):
+        for host in hosts or (1, 2):
+            while not self.folders[host].finish():
+                time.sleep(0.001)
+
+    def end(self, host=1):
+        """Returns the files that a host's folder holds afterwards."""
+        self.stack.close()
+        top = self.tops[host]
+        paths = (x for x in top.rglob("*") if x.is_file() and x.name not in (RECEIVED, "t.py"))
+        return sorted(path.relative_to(top).as_posix() for path in paths)
+
+    @property
+    def advice(self):
+        return self.mailboxes[1].advice.read()
+
+
+@pytest.fixture
+def run(project, tmp_path, monkeypatch):
+    monkeypatch.setattr(launchers, "PIECE", 64)
+    monkeypatch.setattr(launchers, "_AT_REST", 0.0)
+    with contextlib.ExitStack() as stack:
+        yield Run(project({"t.py": ""}), tmp_path, stack)
+
+
+@pytest.fixture
+def trips(monkeypatch):
+    """The requests between launchers."""
+    kinds = []
+    ask = launchers.Peer.ask
+
+    def count(peer, *request):
+        kinds.append(request[0])
+        return ask(peer, *request)
+
+    monkeypatch.setattr(launchers.Peer, "ask", count)
+    return kinds
+
+
+def text_of(name):
+    return lambda: Path(name).read_text()
+
+
+# What the ranks write.
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("trains", [False, True])
+def test_drawn_changes_look_on_all_hosts_as_on_one_disk(run, tmp_path, trains):
+    pytest.importorskip("safetensors")
+    import drawn_files
+
+    run.start(trains=trains)
+    for seed in range(int(os.environ.get("FOLDER_SEEDS", 3))):
+        rng = random.Random(seed)
+        (disk := tmp_path / "disk" / str(seed)).mkdir(parents=True)
+        with run(0):
+            os.mkdir(top := Path(str(seed)))
+        for _ in range(10):
+            run.barrier()
+            for rank, step in drawn_files.draw_changes(rng, disk):
+                step(disk)
+                with run(rank):
+                    step(top)
+            run.barrier()
+            for rank, look in drawn_files.draw_looks(rng, disk):
+                with run(rank):
+                    seen = look(top)
+                assert seen == look(disk), (seed, rank, look)
+    run.finish()
+    run.end()
+    assert drawn_files.everything(run.first / top) == drawn_files.everything(disk)
+
+
+@pytest.mark.parametrize("writer", [0, 1])
+def test_a_file_that_stays_open_or_mapped_is_current_after_each_collective(run, writer):
+    run.start()
+    with run(writer):
+        log = run.scripts.enter_context(Path("log.txt").open("w"))  # noqa: SIM115
+        values = np.memmap("values.dat", np.uint8, "w+", shape=1)
+    for step in (1, 2, 3):
+        print(step, end="", file=log, flush=True)
+        values[0] = step
+        os.utime(run.tops[writer] / "values.dat", (step, step))  # as after a file system's tick
+        run.barrier()
+        assert run.on_all(text_of("log.txt")) == ["123"[:step]] * 3
+        assert run.on_all(lambda: np.fromfile("values.dat", np.uint8)[0]) == [step] * 3
+
+
+def test_logs_that_no_other_host_reads_and_files_that_none_changes_cost_no_request(run, trips):
+    run.start(own={"data/train.bin": "1"})
+    for step in range(30):
+        if step == 3:
+            trips.clear()
+        for rank in range(3):
+            with run(rank):
+                Path(f"state{rank}.json").write_text(str(step))
+                for name in (f"log{rank}.txt", "common.txt"):
+                    with open(name, "a") as file:
+                        file.write(str(rank))
+                assert not os.path.exists(f"labels/{step}.txt")
+                assert not rank or Path("data/train.bin").read_text() == "1"
+        run.barrier()
+    assert trips == []
+    run.finish()
+    run.end()
+    texts = [(run.first / name).read_text() for name in ("state2.json", "log1.txt", "common.txt")]
+    assert texts == ["29", "1" * 30, "0" * 30]
+    assert re.match(
+        "common.txt was written on several machines. . has its version in", run.lines[0]
+    )
+
+
+def test_many_rewritten_samples_come_in_few_requests(run, trips):
+    names = [f"labels/{number}.txt" for number in range(60)]
+    run.start(own=dict.fromkeys(names, "0"))
+    with run(0):
+        write(".", dict.fromkeys(names, "10"))
+    run.barrier()
+    with run(1):
+        assert {Path(name).read_text() for name in names} == {"10"}
+    assert trips.count("describe") < 12
+
+
+def test_hosts_that_each_build_a_cache_keep_their_own(run):
+    run.start(trains=False)
+    for rank in range(3):
+        with run(rank):
+            assert not os.path.exists("cache")
+            write("cache", {"0.pt": f"of {rank}"})
+        run.folders[rank].flush()
+    run.barrier()
+    assert run.on_all(text_of("cache/0.pt")) == ["of 0", "of 1", "of 2"]
+
+
+def test_a_collective_does_not_show_what_a_faster_host_has_made_after_it(run):
+    def faster():
+        run.ranks[0].meet(lambda: None)
+        with run(0):
+            os.mkdir("experiment")
+        run.hub.flush()
+
+    run.start()
+    run.ranks[1].meet(faster)
+    with run(1):
+        os.mkdir("experiment")
+    assert (run.joiner / "experiment").is_dir()
+
+
+def test_each_host_may_save_rename_and_remove_its_own_checkpoints(run):
+    run.start()
+    for epoch in (1, 2):
+        for rank in range(3):
+            with run(rank):
+                write("tmp", {"model.pt": f"{epoch} of {rank}"})
+                os.rename("tmp", f"epoch{epoch}")
+                if epoch == 2:
+                    shutil.rmtree("epoch1")
+            run.folders[rank].flush()
+        run.barrier()
+    assert run.on_all(text_of("epoch2/model.pt")) == ["2 of 0", "2 of 1", "2 of 2"]
+    assert run.on_all(lambda: glob.glob("*/")) == [[f"epoch2{os.sep}"]] * 3
+
+
+@pytest.mark.parametrize("trains", [False, True])
+def test_a_script_may_wait_for_a_file_in_place_of_a_collective(run, trains):
+    run.start(trains=trains)
+    with run(1):
+        Path("done").touch()
+    run.folders[1].flush()
+    with run(2):
+        assert any(os.path.exists("done") for _ in range(1 if trains else 10))
+
+
+def test_a_file_that_changes_on_its_way_arrives_in_one_version(run, monkeypatch):
+    run.start()
+    with run(1):
+        Path("part.txt").write_text("a" * 200)
+    run.barrier()
+    piece = launchers.Folder.piece
+
+    def rewriting(folder, name, offset):
+        (run.joiner / name).write_text("b" * 200)
+        return piece(folder, name, offset)
+
+    monkeypatch.setattr(run.folders[1], "_lent", {})
+    monkeypatch.setattr(launchers.Folder, "_ask_about", lambda _, __, kind, *x: (
+        rewriting(run.folders[1], *x) if kind == "piece" else run.hub._ask_owner(1, kind, *x)
+    ))  # fmt: skip
+    with run(0):
+        assert Path("part.txt").read_text() == "b" * 200
+
+
+def test_a_joiner_that_is_done_has_handed_its_results_to_late_readers(run):
+    write(run.first, {"score1.txt": "of the last run"})
+    run.start()
+    with run(1):
+        Path("score1.txt").write_text("new")
+    run.barrier()
+    run.finish(1)
+    run.folders[1].close()
+    for rank in (0, 2):
+        with run(rank):
+            assert Path("score1.txt").read_text() == "new"
+    assert run.end(0) == ["score1.txt"]
+
+
+def test_a_lost_joiners_file_is_named_and_its_older_version_is_never_read(run):
+    write(run.first, {"out/part1.txt": "of the last run"})
+    run.start()
+    with run(1):
+        write("out", {"part1.txt": "new", "more1.txt": "new"})
+    run.barrier()
+    run.hub.drop(1)
+    with run(0), pytest.raises(UnavailableError, match=r"current out/part1\.txt from b: b is gone"):
+        Path("out/part1.txt").read_text()
+    (aside,) = run.end(0)
+    assert (run.first / aside).read_text() == "of the last run"
+    assert f"out/more1.txt, out/part1.txt. b has its version in {run.joiner}" in run.lines[0]
+
+
+def test_a_file_for_which_the_disk_has_no_room_is_there_and_stops_its_reader(run, monkeypatch):
+    def full(*_):
+        raise OSError("No space left on device")
+
+    run.start()
+    with run(1):
+        Path("part.txt").write_text("1")
+    run.barrier()
+    monkeypatch.setattr(run.hub, "_download", full)
+    with run(0):
+        assert os.path.exists("part.txt")
+        with pytest.raises(UnavailableError, match=r"part\.txt from b: No space"):
+            Path("part.txt").read_text()
+
+
+def test_lines_that_a_joiner_appends_to_a_file_that_it_lacks_replace_nothing(run):
+    write(run.first, {"scores1.txt": "old\n"})
+    run.start()
+    with run(1), open("scores1.txt", "a") as file:
+        file.write("new\n")
+    run.barrier()
+    with run(0), pytest.raises(UnavailableError, match=r"--send scores1\.txt"):
+        Path("scores1.txt").read_text()
+    run.finish()
+    run.end()
+    assert (run.first / "scores1.txt").read_text() == "old\n"
+
+
+def test_what_a_joiner_prepares_before_the_training_destroys_nothing_on_the_first_host(run):
+    write(run.first, {"data/read.txt": "mine", "data/unread.txt": "mine", "data/other.txt": "mine"})
+    run.start(trains=False)
+    with run(1):
+        os.mkdir("data")
+        shutil.rmtree("data")
+        write("data", {"read.txt": "theirs", "unread.txt": "theirs"})
+    run.barrier()
+    with run(0):
+        assert Path("data/read.txt").read_text() == "theirs"
+    run.finish()
+    assert sorted((run.first / x).read_text() for x in run.end(0)) == [*["mine"] * 3, "theirs"]
+
+
+def test_a_second_start_finds_no_copy_of_what_the_first_has_written(run):
+    run.start(own={"labels.txt": "0"})
+    with run(0):
+        write(".", {"last.pt": "1", "labels.txt": "1"})
+    run.barrier()
+    run.on_all(text_of("last.pt"))
+    run.folders[1].close(discard=True)
+    assert run.end() == []
+
+
+@pytest.mark.parametrize(
+    ("top", "folder"),
+    [
+        ("/no/such/home", "/no/such/home/out/"),
+        ("/no/such/home", "C:/no/such/home/out/"),  # as fsspec makes it on Windows
+        ("C:\\Users\\me", "C:\\Users\\me\\out\\"),
+        ("C:\\Users\\me", "C:/Users/me/out/"),
+        ("C:\\Users\\me", "{here}/C:\\Users\\me\\out\\"),  # and as it does on Linux
+        ("\\\\server\\me", "\\\\server\\me\\out\\"),
+    ],
+)
+def test_rank_0s_absolute_path_leads_to_the_joiners_copy(run, top, folder):
+    run.start(top=top)
+    with run(0):
+        write(".", {"out/best.ckpt": "best"})
+    run.barrier()
+    folder = folder.format(here=run.joiner)
+    with run(1):
+        assert os.path.exists(folder + "best.ckpt")
+        assert Path(folder + "best.ckpt").read_text() == "best"
+        Path(folder + "rank1.txt").write_text("own")
+    assert run.end() == ["out/best.ckpt", "out/rank1.txt"]
+
+
+def test_a_joiner_inside_the_first_hosts_folder_finds_a_file_by_its_own_path(run):
+    run.start(top=str(run.joiner.parent))
+    with run(0):
+        write(".", {"out/best.ckpt": "best"})
+    run.barrier()
+    with run(1):
+        assert (run.joiner / "out/best.ckpt").read_text() == "best"
+
+
+def test_a_joiner_that_works_in_the_first_hosts_very_folder_changes_nothing_again(run):
+    run.tops[1] = run.first
+    run.start(is_users=True)
+    with run(0):
+        Path("best.pt").write_text("1")
+    run.barrier()
+    assert run.end(0) == ["best.pt"]
+    assert run.lines == []
+
+
+def test_the_wait_for_a_file_is_no_part_of_a_step(run, monkeypatch):
+    """On a slow link, `auto` would take the joiner for slower."""
+    elapsed = [0]
+    describe = launchers.Folder._version
+
+    def slowly(*arguments):
+        elapsed[0] += 10**9
+        return describe(*arguments)
+
+    run.start()
+    with run(0):
+        Path("train.bin").write_text("1")
+    run.barrier()
+    monkeypatch.setattr(launchers.Folder, "_version", slowly)
+    monkeypatch.setattr(clock, "perf_counter_ns", lambda: elapsed[0])
+    monkeypatch.setattr(clock, "_state", (0, None))
+    with run(1):
+        assert Path("train.bin").read_text() == "1"
+    assert elapsed[0] > 0
+    assert clock.now() == 0
+
+
+def test_shutil_still_copies_a_files_status(run):
+    run.start(own={"a.txt": "a"})
+    with run(1):
+        os.utime("a.txt", (1, 1))
+        shutil.copy2("a.txt", "b.txt", follow_symlinks=False)
+        assert os.stat in os.supports_follow_symlinks
+        assert os.stat("b.txt").st_mtime == 1
+
+
+# The files from before the run.
+
+
+@pytest.mark.parametrize(
+    "newest",
+    [
+        lambda: "out/" + max(os.listdir("out"), key=lambda x: x.endswith("pt") and len(x)),
+        lambda: max(glob.glob("*/*.pt"), key=os.path.getmtime),
+        lambda: max(Path("out").glob("*.pt"), key=lambda path: path.stat().st_size),
+        lambda: max((x for x in os.scandir("out")), key=lambda entry: entry.stat().st_mtime),
+        lambda: next(x for n in range(99, 0, -1) if os.path.isfile(x := f"out/e{n}.pt")),
+        lambda: "out/" + Path("out/latest").read_text(),
+    ],
+)
+def test_only_the_checkpoint_that_the_script_chooses_is_sent(run, newest):
+    write(run.first, {"out/latest": "e10.pt", "out/e9.pt": "nine", "out/e10.pt": "the tenth"})
+    for moment, name in enumerate(["latest", "e9.pt", "e10.pt"]):
+        os.utime(run.first / "out" / name, (moment, moment))
+    run.start(trains=False)
+    assert run.on_all(lambda: Path(newest()).read_text()) == ["the tenth"] * 3
+    assert [name for name in run.end() if name.endswith("pt")] == ["out/e10.pt"]
+
+
+def test_a_joiner_that_is_ahead_waits_until_rank_0_has_read_a_note_and_the_file_it_names(run):
+    def resume():
+        notes = (path for path in Path("out").iterdir() if path.name.startswith("new"))
+        return [Path("out", note.read_text()).read_text() for note in notes]
+
+    def rank_0():
+        while not run.hub._board.values[requests.HELD]:
+            time.sleep(0.001)
+        for name in ("out/newest", "out/checkpoint-20"):
+            run.hub.use(str(run.first / name), "read", 0, str(run.first / name))
+        run.hub._board.values[requests.HELD] = 0  # it waits in a collective
+
+    write(run.first / "out", {"newest": "checkpoint-20", "checkpoint-20": "20", "diary": ""})
+    run.start("--output_dir", "out", trains=False)
+    run.hub.first_runs = lambda: True
+    threading.Thread(target=rank_0, daemon=True).start()
+    with run(1):
+        assert resume() == ["20"]
+        assert sorted(os.listdir("out")) == ["checkpoint-20", "newest"]
+
+
+def test_a_checkpoint_comes_with_its_link_its_hidden_files_and_the_other_ranks_parts(run):
+    files = {".metadata": "m", "__0_0.distcp": "0", "__1_0.distcp": "1", "rng_1.json": "r"}
+    write(run.first / "out/step-5", files)
+    (run.first / "out/latest").symlink_to(run.first / "out/step-5")
+    run.start(trains=False)
+    with run(0):
+        Path("out/latest/.metadata").read_text()
+    with run(1):
+        assert {name: Path("out/latest", name).read_text() for name in files} == files
+        assert Path("out/latest").resolve().name == "step-5"
+
+
+def test_an_output_folder_outside_the_project_is_found_only_if_the_command_names_it(run):
+    write(run.first.parent, {"far/out/step-5/model.pt": "five", "near/model.pt": "other"})
+    write(run.first.parent, {"far/out/step-5/.metadata": "hidden"})
+    folder = run.start("--output_dir", "../far/out").command[-1]
+    with run(0):
+        assert [Path(x).read_text() for x in glob.glob("../*/**/*.pt", recursive=True)]
+    with run(1):
+        assert [Path(x).read_text() for x in glob.glob(f"{folder}/*/*.pt")] == ["five"]
+        assert Path(folder, "step-5/.metadata").read_text() == "hidden"
+        with pytest.raises(FileNotFoundError):
+            Path("elsewhere/up1/near/model.pt").read_text()
+
+
+def test_an_earlier_runs_copy_of_a_checkpoint_is_compared(run):
+    write(run.first, {"last.ckpt": "step 8"})
+    run.start(own={"last.ckpt": "step 4"}, trains=False)
+    assert run.on_all(text_of("last.ckpt")) == ["step 8"] * 3
+
+
+def test_a_checkpoint_is_found_where_exists_does_not_call_stat(run, monkeypatch):
+    monkeypatch.setattr(os.path, "exists", functools.partial(os.access, mode=0))  # as on Windows
+    write(run.first, {"out/best.ckpt": "best"})
+    run.start()
+    assert run.on_all(lambda: os.path.exists("out/best.ckpt")) == [True] * 3
+    run.end()
+
+
+def test_a_saved_tokenizer_is_whole_once_found_and_the_hubs_cache_stays(run):
+    names = ["out/model.safetensors", "out/tokenizer.json", "hf/models--gpt2/model.safetensors"]
+    write(run.first, dict.fromkeys(names, "{}"))
+    run.start("--cache_dir", "hf")
+    assert run.on_all(lambda: [os.path.isfile(name) for name in names])[1] == [True, True, False]
+    assert run.end() == ["out/tokenizer.json"]
+
+
+def test_one_sample_that_rank_0_has_read_does_not_pass_for_the_data_set(run):
+    write(run.first, {f"clips/{number}.wav": "" for number in range(5)})
+    run.start(trains=False)
+    with run(0):
+        Path(glob.glob("clips/*")[0]).read_text()
+    with run(1):
+        assert glob.glob("clips/*") == []
+    assert run.advice.endswith("start the run with --send clips")
+
+
+def test_data_that_the_code_names_outside_the_project_is_named_too(run):
+    write(run.first, {"t.py": "glob('../corpus/*')", "../corpus/a.txt": ""})
+    run.start()
+    assert re.search("corpus.* outside the working folder", run.mailboxes[0].advice.read())
+
+
+# What the first host refuses.
+
+
+@pytest.mark.parametrize("name", ["notes.txt", "best.pt", "clips/1.wav", "out/model.pt"])
+def test_a_joiner_gets_no_file_only_by_asking_and_the_advice_names_it(run, name):
+    write(run.first, {name: "private"})
+    run.start()
+    with run(1):
+        assert os.listdir() == [RECEIVED]
+        for unsent in (name, "nowhere.txt"):
+            with pytest.raises(FileNotFoundError):
+                Path(unsent).read_text()
+    assert run.advice.endswith(f"start the run with --send {name}")
+    assert run.hub.describe([(name, "")], False, 1)[0].refusal
+    assert run.hub.piece(name, 0) == b""
+
+
+@pytest.mark.parametrize("name", ["kaggle.json", "out/login.yaml", ".env", ".notes", "link/x.txt"])
+def test_secrets_hidden_files_and_what_lies_outside_stay_although_rank_0_reads_them(run, name):
+    write(run.first.parent, {"outside/x.txt": ""})
+    (run.first / "link").symlink_to(run.first.parent / "outside")
+    write(run.first, {"out/model.pt": "", name: "password: made-up" * name.endswith("yaml")})
+    run.start()
+    with run(0):
+        os.listdir("out")
+        Path(name).read_text()
+    with run(1), pytest.raises(FileNotFoundError):
+        Path(name).read_text()
+
+
+@pytest.mark.parametrize("writer", [0, 1])
+def test_a_secret_that_a_rank_writes_stays_and_stops_its_reader(run, writer):
+    run.start()
+    with run(writer):
+        Path("login.yaml").write_text("password: made-up")
+    run.barrier()
+    with (
+        run(1 - writer),
+        pytest.raises(UnavailableError, match=r"login\.yaml .* token or password"),
+    ):
+        Path("login.yaml").read_text()
+    run.finish()
+    assert run.end(1 - writer) == []
+
+
+def test_a_joiner_writes_nothing_outside_the_project_and_reads_nothing_by_a_link(run):
+    home = run.first.parent
+    write(home, {"far/out/keep.txt": "mine", "disk/keep.txt": "mine"})
+    write(run.first, {"diary.txt": "private", "kaggle.json": "mine"})
+    (run.first / "data").symlink_to(home / "disk")
+    far = run.start("--output_dir", "../far/out").command[-1]
+    with run(1):
+        write(".", dict.fromkeys([f"{far}/keep.txt", "data/keep.txt", "kaggle.json"], "theirs"))
+        write(".", {"data/new.txt": "theirs", ".ssh/config": "theirs"})
+        os.symlink("..", "up")
+        os.symlink("diary.txt", "alias.txt")
+    run.barrier()
+    run.hub.hear([[name, "file", 1, 0, True] for name in ("../x", "/x", "up/x", ".git/x")])
+    assert b"private" not in msgspec.msgpack.encode(run.hub.describe([("alias.txt", "")], False, 1))
+    with run(0), pytest.raises(UnavailableError, match="outside the project"):
+        Path("../far/out/keep.txt").read_text()
+    run.finish()
+    run.end()
+    files = (x for x in home.rglob("*") if x.is_file() and x.stat().st_size)
+    assert {x.read_text() for x in files} == {"mine", "private"}
+    assert not os.path.lexists(run.first / "up/x")
+    assert "this machine lacks the current" in run.lines[-1]
+
+
+def test_no_send_holds_and_a_stale_file_stops_its_reader(run):
+    write(run.first, {"out/e1.pt": "1"})
+    run.start(sends=False, is_users=True, own={"best.pt": "stale"})
+    assert run.on_all(lambda: len(glob.glob("out/*"))) == [1, 0, 0]
+    assert "With --no-send, joiners don't get out." in run.advice
+    with run(0):
+        Path("best.pt").write_text("new")
+    with run(2):
+        Path("part2.txt").write_text("2")
+    run.barrier()
+    with run(0):
+        assert Path("part2.txt").read_text() == "2"
+    with run(1), pytest.raises(UnavailableError, match=r"best\.pt from a: --no-send"):
+        Path("best.pt").read_text()
+    assert run.end() == ["best.pt"]
+
+
+def test_a_users_own_folder_gets_only_what_the_training_writes_and_loses_nothing(run):
+    write(run.first, {"data/0.pt": "theirs", "data/1.pt": "theirs"})
+    run.start(is_users=True, own={"data/0.pt": "mine", "best.pt": "mine"}, trains=False)
+    with run(0):
+        Path("data/0.pt").write_text("prepared")
+    run.barrier()
+    run.train()
+    assert run.on_all(lambda: [Path(x).read_text() for x in glob.glob("data/*")])[1] == ["mine"]
+    with run(0):
+        Path("best.pt").write_text("new")
+    run.barrier()
+    assert run.on_all(text_of("best.pt")) == ["new"] * 3
+    assert (run.joiner / run.end()[0]).read_text() == "mine"
+
+
+def test_another_runs_checkpoint_of_the_same_name_is_set_aside(project, tmp_path):
+    first = project({f"checkpoint-{n}/model.safetensors": "new" for n in (1, 2, 3)})
+    own = {"checkpoint-1/model.safetensors": "old", "checkpoint-2/model.safetensors": "new"}
+    write(tmp_path / "joiner", own | {"checkpoint-3/thinwire_1.pt": "own"})
+    leftovers = leftovers_in(tmp_path / "joiner", [])
+    assert [leftovers[index].name for index in removed_here(leftovers, first)] == ["checkpoint-1"]
