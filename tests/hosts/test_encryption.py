@@ -65,8 +65,10 @@ def test_weights_are_readable_only_if_the_user_asks_and_every_host_then_says_so(
     a.wait_for("sees .*,")
     b.wait_for("sees .*,")
     assert f"sees gloo gloo, {outcome}" in a.output
-    if way == "default":  # the invitation's port, the store, and the joiner's way to the store
-        assert (len(listening(a)), len(listening(b))) == (2, 1)
+    # The invitation's port, the store, the joiner's way to it, and each launcher's port for files.
+    if way == "default":
+        assert (len(listening(a)), len(listening(b))) == (3, 2)
+        assert {place.ip for place in (*listening(a), *listening(b))} <= {"127.0.0.1", "::1"}
     for folder in (a.folder, b.received):
         (folder / "end").touch()
     for machine in (a, b):
