@@ -76,16 +76,20 @@ class Setting(NamedTuple):
         return f"{self.factor:g} ×, {self.exchange}" + ", distant" * self.is_distant
 
 
-SETTINGS = (
-    Setting(0.5, 20),
-    Setting(0.5, 20, is_distant=True),
-    Setting(0.5, 80),
-    Setting(1, 20),
-    Setting(1, 80),
-    Setting(1, 300),
-    Setting(2, 20),
-    Setting(2, 80),
-)
+SETTINGS = {
+    2: (
+        Setting(0.5, 20),
+        Setting(0.5, 20, is_distant=True),
+        Setting(0.5, 80),
+        Setting(1, 20),
+        Setting(1, 80),
+        Setting(1, 300),
+        Setting(2, 20),
+        Setting(2, 80),
+    ),
+    4: (Setting(0.5, 20), Setting(1, 20), Setting(1, 80), Setting(2, 20)),
+}
+"""By the ranks."""
 
 
 class Case(NamedTuple):
@@ -196,7 +200,7 @@ def main() -> None:
     for ranks in sorted({WORKLOADS[workload].machines for workload in options.workloads}):
         table, cases = [], []
         for workload in (x for x in options.workloads if WORKLOADS[x].machines == ranks):
-            own = {setting.title: case(rows, workload, setting) for setting in SETTINGS}
+            own = {setting.title: case(rows, workload, setting) for setting in SETTINGS[ranks]}
             cells = {title: each.cell for title, each in own.items()}
             rate = f"{best_rate(rows, workload):g}"
             table.append({"training": TITLES[workload], "best rate": rate} | cells)
