@@ -275,6 +275,37 @@ def test_rounds_of_signs_go_on_without_the_owner_of_a_part(pc):
     survivor.ends_with(0, "has learnt True")
 
 
+SHARP = """
+import os, torch, torch.distributed as dist
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+torch.manual_seed(0)
+net = torch.nn.Linear(16, 64, bias=False)
+model = torch.nn.parallel.DistributedDataParallel(net)
+optimizer = torch.optim.SGD(model.parameters(), 2.6, momentum=0.9)  # DDP bears 3.8
+schedule = torch.optim.lr_scheduler.MultiStepLR(optimizer, [60], 0.02)
+torch.manual_seed(rank)
+for step in range(140):
+    if step == 30 and rank == 1:
+        os._exit(9)
+    optimizer.zero_grad()
+    ((model(torch.eye(16)) - 1 - 0.1 * torch.randn(16, 64)).square().sum() / 2).backward()
+    optimizer.step()
+    schedule.step()
+dist.destroy_process_group()
+print("has learnt", (net.weight - 1).square().mean().item() < 0.01)
+"""
+
+
+def test_steps_that_wait_for_their_rounds_go_on_without_a_joiner(pc):
+    options = "--method", "continuous:pace=equal", "--parts", "equal"
+    first, _, survivor = start(pc, SHARP, *options, "train.py", hosts=3)
+    first.ends_with(0, "has learnt True")
+    survivor.ends_with(0, "has learnt True")
+    assert "waits for its own round" in first.output
+    assert "waits for its own round" in survivor.output
+
+
 FRAMEWORK = """
 import os, time, torch
 from torch.utils.data import DataLoader

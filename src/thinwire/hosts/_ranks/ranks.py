@@ -123,7 +123,8 @@ class Ranks:
         try:
             for index, rank in enumerate(self._numbers):
                 variables = placement.variables(index) | self.mailbox.variables(rank)
-                variables |= self._of_folder
+                if len(placement.start.names) > 1:  # the ranks of one host share a folder anyway
+                    variables |= self._of_folder
                 self._trees.append(ProcessTree(command, env=variables, cwd=placement.folder))
         except BaseException:
             self._kill()

@@ -19,7 +19,7 @@ from torch import nn
 
 from thinwire._base.patching import this_thread
 from thinwire._base.torch_internals import PARAMETERS
-from thinwire.loop.observer._calls import Kind, kind_of_pass
+from thinwire.loop.observer._calls import Kind, kind_of_pass, may_train
 
 
 class _Parameters(dict[str, Any]):
@@ -100,7 +100,7 @@ class Reads:
             self.stop()  # or the code would be compiled once for each class of dict
 
     def _on_read(self, param: torch.Tensor) -> None:
-        modes = self._model.training, torch.is_grad_enabled()
+        modes = self._model.training, may_train()
         if modes == self._last_modes:
             return
         is_training, has_gradients = modes
@@ -111,5 +111,5 @@ class Reads:
 
     def _tell(self) -> None:
         if self._is_started and this_thread() == self._thread:
-            self._last_modes = self._model.training, torch.is_grad_enabled()
+            self._last_modes = self._model.training, may_train()
             self._listener(kind_of_pass(self._model))
