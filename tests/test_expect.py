@@ -86,14 +86,13 @@ def claims_on_the_speed_of_run() -> list[str]:
 
 
 def claims_on_the_loss() -> list[str]:
-    page = "benchmarks/choosing/auto.md"
-    rows = first_table(page)
-    higher = [row for row in rows if number(row["loss, %"]) > 2]
-    losses = sorted(number(row["loss, %"]) for row in higher)
+    page = " ".join(section("benchmarks/choosing/auto.md").split())
+    summary = r"(\d+ of \d+) settings end within .*? highest ends ([\d.]+) %.*? wait in (\d+)"
+    two, four = re.findall(summary, page)
     return [
-        f"{len(rows) - len(higher)} of {len(rows)} simulated trainings ended within 2 %",
-        f"up to {losses[-2]:.0f} % higher, and one {losses[-1]:.0f} % higher",
-        f"warned of {sum(row['warns'] == 'yes' for row in higher)} of those {len(higher)}",
+        f"{two[0]} simulated trainings ended within 2 % of DDP's loss, and the highest {two[1]} %",
+        f"{four[0]} ended within 3 %, and the highest {four[1]} %",
+        f"In {int(two[2]) + int(four[2])} of all these",
     ]
 
 

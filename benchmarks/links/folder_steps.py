@@ -4,7 +4,7 @@
 
 Two hosts run on loopback. The figure is the processor time of both ranks and both launchers for one
 step. With `--against`, runs of this checkout alternate with those of another `src` folder.
-`make bench` doesn't run it.
+`make bench` leaves this script out.
 """
 
 from __future__ import annotations

@@ -20,7 +20,6 @@ counted without a GPU.
 from __future__ import annotations
 
 import argparse
-import math
 import multiprocessing
 import os
 import resource
@@ -106,8 +105,8 @@ def arithmetic_row(numel: int, dtype: torch.dtype, ranks: int) -> dict[str, str]
 
 
 def train(rank: int, method: dict[str, object], millions: int, device: str, density: float) -> Used:
-    _steering.SIGNS_BELOW = math.inf if density else 0.0
-    _steering.MOST_SIGN_BITS = bits_of(density or 0.4)
+    form = _steering.RoundForm(bits_of(density), density) if density else _steering.RoundForm()
+    _steering.choose_form = lambda **_: form
     os.environ["RANK"] = os.environ["LOCAL_RANK"] = str(rank)
     warnings.simplefilter("ignore")  # the baseline's ranks train apart
     torch.manual_seed(0)

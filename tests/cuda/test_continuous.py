@@ -115,7 +115,7 @@ def host(rank, size):
     outcomes["local"] = trained("localsgd", every=1000)
     outcomes["roomy"] = trained("continuous", pace="equal")
     outcomes["paused"] = trained("continuous", pause_at=4, pace="equal")
-    with mock.patch.multiple(_steering, SIGNS_BELOW=torch.inf, MOST_SIGN_BITS=0.16, _JITTER=0):
+    with mock.patch.object(_steering, "choose_form", return_value=_steering.RoundForm(0.16, 0.02)):
         outcomes["thin"] = trained("continuous", pace="equal", max_steps=1000)
     outcomes["habits"] = with_habits()
     gc.collect()

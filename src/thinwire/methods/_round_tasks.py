@@ -45,6 +45,10 @@ _PATIENCE = 3
 """A round waits for a worker's offer until that worker's step has taken so many times as long as
 usual. Its script may then be evaluating, or waiting for another rank."""
 
+_WAITING_PATIENCE = 0.5
+"""The least seconds of that while the steps wait. A short step is often late by several of its
+length, and a round without it would make the others' merges late again."""
+
 _TIMED_EVERY = 16
 """Of the rounds that should leave in slices, one in so many leaves at once, to time the link."""
 
@@ -62,7 +66,8 @@ class Status(NamedTuple):
         jump: its last one, until it has merged the ranks' agreement on it.
         is_overdue: whether it can take no further step until they agree.
         is_ending: whether it has taken its last step.
-        is_in_step: whether a round should wait for its offer, however slow it is.
+        is_by_speed: whether faster workers take more steps, unless the steps wait.
+        is_waiting: whether each step waits for its own round.
         is_paced: whether its script often has collectives, which a round mustn't hold up.
         began: the time at which its present step began.
     """
@@ -72,7 +77,8 @@ class Status(NamedTuple):
     jump: Jump | None = None
     is_overdue: bool = False
     is_ending: bool = False
-    is_in_step: bool = True
+    is_by_speed: bool = False
+    is_waiting: bool = False
     is_paced: bool = False
     began: float = 0.0
 
@@ -159,6 +165,7 @@ class Rounds:
         has_ended: whether its worker begins no further one.
         needs_dense_round: whether some rank has sent signs, and all have taken their last steps.
         speed_of_all: all workers' samples over this one's.
+        has_carried_steps: whether some rank has taken a step between the last two rounds.
         steps: the global step that each rank had completed in its last round.
         jump_lock: is held while a jump is given to the model, and `settled` is replaced.
     """
@@ -170,6 +177,8 @@ class Rounds:
         self.has_ended = False
         self.needs_dense_round = False
         self.speed_of_all = 0.0
+        self.has_carried_steps = False
+        self._work = 0.0  # of all workers
         self.steps: dict[int, float] = {}
         self.settled = Settled()
         self.jump_lock = threading.Lock()
@@ -310,9 +319,10 @@ class Rounds:
         if self.has_ended:
             return 0.0
         # With steps by speed, a round holds what is finished within a step of the fastest rank.
-        if not status.is_in_step and status.began + step > now + min(self._steering.step_times):
+        is_far = status.began + step > now + min(self._steering.step_times)
+        if status.is_by_speed and not status.is_waiting and is_far:
             return 0.0
-        seconds = status.began + _PATIENCE * step - now
+        seconds = status.began + max(_PATIENCE * step, status.is_waiting * _WAITING_PATIENCE) - now
         return seconds if seconds > 1e-6 else 0.0  # less might not move a simulated clock
 
     def _join(self) -> None:
@@ -400,8 +410,11 @@ class Rounds:
         self._steering.readings = {rank: each.reading for rank, each in news.items()}
         self._has_thinned |= any(each.is_thin for each in news.values())
         self.needs_dense_round = self._has_thinned and all(x.is_ending for x in news.values())
+        work = math.fsum(each.work for each in news.values())
+        self.has_carried_steps = work != self._work
+        self._work = work
         if own_work := news[comm.rank].work:
-            self.speed_of_all = sum(each.work for each in news.values()) / own_work
+            self.speed_of_all = work / own_work
         lost = lost_ranks(comm)
         self.steps |= {rank: each.step for rank, each in news.items() if rank not in lost}
 

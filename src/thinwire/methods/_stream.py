@@ -245,8 +245,12 @@ class Stream:
         self._gap.note_step(share, self._slope, backward)
         self._slope = 0.0
         if self._is_waiting:
-            for _ in range(self._rounds_in_step):
-                self._take_own_round()
+            self._take_own_round()
+            # One rank's second round may have met another's first. So they all go on to a round
+            # without a new step, or they would take their steps in turns from then on.
+            for _ in range(w.size if self._rounds_in_step > 1 else 0):
+                if self._rounds.has_carried_steps and self._jump is None:
+                    self._take_own_round()
         elif self._is_round_due:
             self._begin_round()
         # After a jump, the slowest rank may need `max_steps` to get there.
@@ -269,7 +273,8 @@ class Stream:
             jump=self._jump,
             is_overdue=self._is_overdue,
             is_ending=self._is_ending,
-            is_in_step=self._is_waiting or not self._is_by_speed,
+            is_by_speed=self._is_by_speed,
+            is_waiting=self._is_waiting,
             is_paced=self._steps <= self._paced_until and not self._is_waiting,
             began=self._w.comm.now(),  # in a simulation, the time of the coding passes here
         )
