@@ -43,6 +43,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import thinwire as tw
 from common._tables import markdown
+from thinwire._base.scattered import Scattered
 from thinwire._base.thin_rounds import bits_of
 from thinwire.compress import changes, few_bits
 from thinwire.loop.interface import running
@@ -91,7 +92,7 @@ def round_times(numel: int, dtype: torch.dtype, density: float, ranks: int) -> t
         sent: Any = [scaled(coded.on_host(comm), 1 / ranks) for coded in own]
         terms = _sum_between(comm, form, sent, lambda _, parts, tag: dict(enumerate(parts)))
         for (x, theta, grad), coded, *sums in zip(fragments, own, *terms, strict=True):
-            merge(comm, theta, [*filter(None, sums)], x, coded, grad)
+            merge(comm, theta, [*filter(None, sums)], x, coded, Scattered.of(grad))
         rounds.append(time.thread_time() - added)
         adds.append(added - began)
     return statistics.median(rounds) / numel * 1e9, statistics.median(adds) / numel * 1e9

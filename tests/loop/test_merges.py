@@ -31,7 +31,6 @@ UNDOING = {
     "masters after rates of zero for long": {"make": odd.Masters, "idle": 100},
     "masters after a skipped step": {"make": odd.Masters, "skipped": 1},
     "hidden masters": {"make": odd.HiddenMasters},
-    "masters in a hook": {"make": odd.hooked_masters},
     "madgrad": {"make": odd.Madgrad},
 }
 KEEPING = {
@@ -48,6 +47,12 @@ KEEPING = {
     "kahan": {"make": partial(odd.Kahan, lr=1e-5), "dtype": torch.bfloat16},
     "clamping": {"make": odd.Clamping},
 }
+
+
+def with_timer(params):
+    optimizer = torch.optim.Adam(params)
+    optimizer.register_step_post_hook(lambda *_: None)
+    return optimizer
 
 
 def train(method, make, exchange=SLOW, dtype=torch.float32, idle=0, skipped=None, **settings):
@@ -101,9 +106,13 @@ def trainings(rank, size):
         runs[f"fast, {name}"] = train("auto", make, FAST)
         runs[f"slower, {name}"] = train("auto", make, FAST, slow_after=8, stop=96)
         runs[f"localsgd, {name}"] = train("localsgd", make, every=8)
+    runs["masters in a hook"] = train("auto", odd.hooked_masters, stop=200)
+    runs["ssgd, masters in a hook"] = train("ssgd", odd.hooked_masters, stop=200)
+    runs["a timer"] = train("auto", with_timer, stop=1)
+    runs["a timer, later"] = train("auto", with_timer)
     runs["ssgd, adam"] = train("ssgd", odd.Adam)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(_merges, "_is_torchs_own", lambda _: True)
+        patch.setattr(_merges, "_may_undo", lambda _: False)
         runs["localsgd, unwatched"] = train("localsgd", odd.Adam, every=8)
     return runs
 
@@ -143,6 +152,25 @@ def test_other_optimizers_get_local_steps(ranks, name):
 @pytest.mark.parametrize("name", ["adam", "masters"])
 def test_steps_that_stay_exact_keep_their_bits(ranks, name):
     assert ranks[0][f"fast, {name}"]["weights"].equal(ranks[0][f"ssgd, {name}"]["weights"])
+
+
+def test_a_hook_costs_no_exact_step(ranks):
+    for runs in ranks:
+        assert isinstance(runs["a timer"]["method"], Continuous)
+        assert isinstance(runs["a timer, later"]["method"], Continuous)
+        assert not runs["a timer, later"]["warnings"]
+
+
+def test_a_hook_that_undoes_merges_gets_exact_steps_after_the_first_few(ranks):
+    torch.manual_seed(0)
+    start = torch.nn.Linear(64, 32).weight
+    exact = ranks[0]["ssgd, masters in a hook"]["weights"]
+    for runs in ranks:
+        run = runs["masters in a hook"]
+        assert (run["method"], run["warnings"]) == (SSGD(compress="bf16"), [])
+        # Ranks that had gone on with local steps would be further away than the start is.
+        assert (run["weights"] - exact).norm() < 0.25 * (exact - start).norm()
+    assert ranks[0]["masters in a hook"]["lines"].count("from its own state") == 1
 
 
 def test_a_named_method_warns_once(ranks):

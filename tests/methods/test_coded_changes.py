@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import torch
 
+from thinwire._base.scattered import Scattered
 from thinwire._base.thin_rounds import DENSE_BITS, bits_of, density_of
 from thinwire.compress import _native
 from thinwire.compress._sign_code import pack_signs, unpack_signs
@@ -36,6 +37,14 @@ def without_kernels():
 def in_both_forms(request, kernels):
     with without_kernels() if request.param == "torch" else contextlib.nullcontext():
         yield
+
+
+def in_parts(vector):
+    """With ends inside chunks and at their edges, and a first part that begins before the span."""
+    whole = torch.cat([vector.new_ones(5), vector])
+    starts = [at for at in (0, 12, 13, 1029, 1500, 5000) if at < len(whole)]
+    parts = dict(zip(starts, map(torch.clone, whole.tensor_split(starts[1:])), strict=True))
+    return Scattered(parts, whole)[5 : len(whole)]
 
 
 def noise(count, seed=0):
@@ -118,7 +127,7 @@ def test_a_round_has_the_same_bits_with_and_without_the_kernels(dtype, count):
             sent.append(code(COMM, x, theta, sent[-3:], density))
         terms = [scaled(coded.on_host(COMM), 0.3) for coded in sent]
         merge(COMM, theta, terms)  # more than the kernels take
-        product = merge(COMM, theta, terms[:3], x, sent[3], grad)
+        product = merge(COMM, theta, terms[:3], x, sent[3], in_parts(grad))
         vectors = (theta, x, product[None], *form_of([count] * 5).pack(COMM, terms))
         return [each.view(torch.uint8).numpy().tobytes() for each in vectors]
 
@@ -147,7 +156,9 @@ def test_weights_get_the_sum_in_place_of_their_own_change(dtype, density, in_bot
     torch.testing.assert_close(own_values.float(), values_of(3000, change_of(rest, density)))
     total = own_values / 2 + from_e3m0(*to_e3m0(other), 3000)
     expected = theta + total, x + total - own_values, grad.dot(total - own_values)
-    product = merge(COMM, theta, [scaled(own.change, 0.5), change_of(other, 0.0)], x, own, grad)
+    product = merge(
+        COMM, theta, [scaled(own.change, 0.5), change_of(other, 0.0)], x, own, in_parts(grad)
+    )
     torch.testing.assert_close((theta, x, product), expected, rtol=1e-5, atol=1e-5)
 
 

@@ -109,7 +109,7 @@ def test_a_harmless_training_never_waits(train, offset):
 
 def test_the_measured_gap_is_the_true_one(train, monkeypatch):
     reports = []
-    monkeypatch.setattr(_gap.Gap, "judge", lambda _, all_ranks: reports.extend(all_ranks))
+    monkeypatch.setattr(_gap.Gap, "judge", lambda _, all_ranks, price: reports.extend(all_ranks))
     train(LOW)
     measured = sum(x.gap for x in reports) / sum(x.steps for x in reports)
     # A rank is off the mean by half the difference of two velocities, whose terms are independent.

@@ -12,7 +12,10 @@ import torch
 from thinwire._base.thin_rounds import DENSE_BITS
 from thinwire.cluster import Site
 from thinwire.compress.few_bits import BLOCK
+from thinwire.errors import WorkerFailedError
 from thinwire.methods import Continuous
+from thinwire.methods._coded_changes import is_finite
+from thinwire.methods._common_model import CommonModel
 from thinwire.methods._round_tasks import Rounds
 from thinwire.methods._steering import Reading, Steering
 from thinwire.wire.base import Work
@@ -149,14 +152,24 @@ def test_weights_that_never_move_get_no_noise(train):
     assert_all_arrives(ranks, moves=moves)
 
 
-def test_a_rank_that_has_diverged_spoils_all(train):
+def test_a_rank_that_has_diverged_ends_the_training_and_sends_no_nan(train, monkeypatch):
     moves = MOVES.clone()
     moves[1, 20, 7] = math.nan
-    assert all(rank.params.isnan().any() for rank in train(3, 10.0, moves=moves))
+    merged = []
+    receive = CommonModel.receive
+
+    def spy(model, comm, terms, own):
+        merged.extend(is_finite(change) for term in terms for change in term if change)
+        receive(model, comm, terms, own)
+
+    monkeypatch.setattr(CommonModel, "receive", spy)
+    with pytest.raises(WorkerFailedError, match="rank 1, step 21: the update is not finite"):
+        train(3, 10.0, moves=moves)
+    assert set(merged) == {True}
 
 
 def test_the_density_follows_a_link_that_changes():
-    steering = Steering(10**6, min_steps=1, max_steps=1000, may_thin=True, is_simulated=True)
+    steering = Steering(10**6, Continuous(max_steps=1000), is_simulated=True)
 
     def forms(dense_seconds, count=8):
         steering.readings = {0: Reading(1.0, dense_seconds / DENSE_BITS), 1: Reading(1.0)}
@@ -172,6 +185,6 @@ def test_the_density_follows_a_link_that_changes():
 
 
 def test_a_busy_processor_makes_no_round_of_short_steps_thin():
-    steering = Steering(10**5, min_steps=1, max_steps=32, may_thin=True, is_simulated=False)
+    steering = Steering(10**5, Continuous(), is_simulated=False)
     steering.readings = {0: Reading(0.002, 0.03 / DENSE_BITS)}  # it has stalled for 30 ms
     assert not steering.choose(0.002).density

@@ -13,6 +13,7 @@ import contextlib
 import functools
 import hashlib
 import math
+import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -22,6 +23,7 @@ import torch
 from torch import nn
 from torch.overrides import TorchFunctionMode
 
+from thinwire._base.scattered import Scattered
 from thinwire._base.torch_internals import held_elsewhere, may_be_compiled, version
 from thinwire.errors import InputError
 
@@ -107,7 +109,8 @@ class Flat:
         model: as given.
         params_P: all parameters, in the order of `model.parameters()`; a leaf that an optimizer
             can step.
-        grad_P: all gradients.
+        grad_P: all gradients. It has no data while they are loose.
+        is_loose: see `set_loose`.
         layers: one entry per parameter tensor.
         sparse: identities of parameters whose gradients are known to be sparse.
         unused: indices of the layers that no backward pass had reached when `collect_grad` was
@@ -130,7 +133,7 @@ class Flat:
         self.model = model
         self._takes_apart = apart
         self._keeps_layout = keep_layout
-        self.discarded = False
+        self.discarded = self.is_loose = False
         self.sparse: set[int] = set()
         self._lay_out(model, only)
 
@@ -146,29 +149,56 @@ class Flat:
         self._aligns = self._keeps_layout and not (like.is_cpu or like.is_meta)
         shift = _best_shift(sizes, _ALIGNMENT // like.itemsize) if self._aligns else 0
         self.params_P = nn.Parameter(like.new_empty(shift + sum(sizes))[shift:])
-        self.grad_P = like.new_zeros(shift + sum(sizes))[shift:].data
+        self._shift = shift
         recurrent = [m for m in model.modules() if self._aligns and isinstance(m, nn.RNNBase)]
         self._recurrent = {id(param) for module in recurrent for param in module.parameters()}
         self._params = [p for _, p in named]
-        self._pairs: list[tuple[nn.Parameter, torch.Tensor]] = []
         self._places = [0] * len(named)
         self._apart: dict[int, torch.Tensor] = {}
         self._own_grads: dict[int, None] = {}
-        self._marks: list[int] = []
-        self._found: dict[int, torch.Tensor] = {}
-        self._known: dict[int, tuple[torch.Tensor, int]] = {}
-        self.unused: list[int] = []
         layers, start = [], 0
         for (name, param), numel in zip(named, sizes, strict=True):
             stop = start + numel
             layers.append(Layer(name, start, stop, tuple(param.shape)))
-            self._pairs.append((param, _part(self.grad_P, layers[-1], param)))
             start = stop
         self.layers: tuple[Layer, ...] = tuple(layers)
+        self._lay_out_gradients()
         self._find_holders()
         for index in range(len(layers)):
             self._bind(index)
+
+    def _lay_out_gradients(self) -> None:
+        like = self.params_P.data
+        device = "meta" if self.is_loose else like.device
+        self.grad_P = like.new_zeros(self._shift + len(like), device=device)[self._shift :].data
+        bound = () if self.is_loose else zip(self._params, self.layers, strict=True)
+        self._pairs = [(param, _part(self.grad_P, layer, param)) for param, layer in bound]
+        self._marks: list[int] = []
+        self._found: dict[int, torch.Tensor] = {}
+        self._known: dict[int, tuple[weakref.ref[torch.Tensor], int]] = {}
         self._known_version = self._version()
+        self.unused: list[int] = []
+
+    def set_loose(self, is_loose: bool) -> None:
+        """Loose gradients stay where the backward pass leaves them, as in a plain loop. That suits
+        a method which only steps along them, since `grad_P` costs several passes over memory."""
+        if is_loose != self.is_loose:
+            self.is_loose = is_loose
+            self._lay_out_gradients()
+
+    def scattered_grad(self) -> Scattered:
+        """The collected gradient, loose or not. Only a part in an unusual form is copied."""
+        like = self.params_P.data
+        if not self.is_loose:
+            return Scattered({0: self.grad_P}, like)
+        parts = {}
+        for param, layer in zip(self._params, self.layers, strict=True):
+            if (grad := param.grad) is not None and layer.numel:
+                if grad.layout is not torch.strided:
+                    grad = grad.to_dense()
+                is_usual = grad.dtype is like.dtype and grad.device == like.device
+                parts[layer.start] = (grad if is_usual else grad.to(like)).contiguous()
+        return Scattered(parts, like)
 
     def take_in(
         self,
@@ -217,7 +247,8 @@ class Flat:
         """Move a parameter into the vector if it can lie there; with `pull`, its values too."""
         param, layer = self._params[index], self.layers[index]
         place = _part(self.params_P.data, layer, param)
-        if self._places[index]:  # moving a model moves what its gradients refer to, too
+        # Moving a model moves what its gradients refer to, too.
+        if self._places[index] and not self.is_loose:
             self._pairs[index] = param, _part(self.grad_P, layer, param)
         if pull:
             place.copy_(param.data)
@@ -288,6 +319,9 @@ class Flat:
     def discard_grad(self) -> None:
         """Zero a collected gradient that isn't finite."""
         self.grad_P.zero_()
+        for param in self._params if self.is_loose else ():
+            if param.grad is not None:
+                param.grad.zero_()
         self.discarded = True
 
     def collect_apart(self) -> None:
@@ -297,6 +331,10 @@ class Flat:
 
     def clear_grad(self) -> None:
         """Zero the gradients and make the next backward accumulate into `grad_P`."""
+        if self.is_loose:
+            for param in self._params:
+                param.grad = None
+            return
         self.grad_P.zero_()
         self.bind_grad()
 
@@ -350,25 +388,27 @@ class Flat:
         """What the gradients hold now is known: `has_news` tells whether a backward pass has added
         something since."""
         self._known = {}
-        for index, (param, view) in enumerate(self._pairs):
-            grad = param.grad
-            if grad is None or grad is view:
-                continue
-            if index in self._own_grads or grad.layout is not torch.strided:
-                self._known[index] = grad, version(grad)
+        for index, grad in self._grads_elsewhere():
+            if self.is_loose or index in self._own_grads or grad.layout is not torch.strided:
+                self._known[index] = weakref.ref(grad), version(grad)
             else:
                 self.collect_layer(index)
         self._known_version = self._version()
 
     def has_news(self) -> bool:
         """Whether a gradient was written since `settle`; zeroing counts where it was by hand."""
-        for index, (param, view) in enumerate(self._pairs):
-            grad = param.grad
-            if grad is not None and grad is not view:
-                known, count = self._known.get(index, (None, 0))
-                if grad is not known or version(grad) != count:
-                    return True
+        for index, grad in self._grads_elsewhere():
+            known, count = self._known.get(index, (lambda: None, 0))
+            if grad is not known() or version(grad) != count:
+                return True
         return self._version() != self._known_version
+
+    def _grads_elsewhere(self) -> Iterator[tuple[int, torch.Tensor]]:
+        """The gradients that don't lie in `grad_P`, by their layers' indices."""
+        for index, param in enumerate(self._params):
+            grad = param.grad
+            if grad is not None and (self.is_loose or grad is not self._pairs[index][1]):
+                yield index, grad
 
     def _version(self) -> int:
         """Changes with each writing into `grad_P`, through a parameter's `grad` too."""
@@ -394,6 +434,8 @@ class Flat:
     def offer_grad(self) -> None:
         """Give the parameters what `grad_P` holds as the gradients that an optimizer expects: none
         where `unused` says so and nothing has come, sparse where it was, apart as the parameter."""
+        if self.is_loose:
+            return
         for index in self._found.keys() | self._own_grads.keys():
             param, view = self._pairs[index]
             grad = self._found.get(index)
@@ -427,10 +469,12 @@ class Flat:
 
     def non_finite_layer(self) -> str | None:
         """The first layer whose gradient is NaN or infinite somewhere; None if all are finite."""
-        if math.isfinite(float(self.grad_P.sum())):
+        grad = self.scattered_grad()
+        sums = [part.sum() for part in grad.parts.values()]
+        if not sums or math.isfinite(float(sums[0] if len(sums) == 1 else torch.stack(sums).sum())):
             return None
         for layer in self.layers:
-            if not bool(torch.isfinite(self.grad_P[layer.start : layer.stop]).all()):
+            if not bool(torch.isfinite(grad[layer.start : layer.stop].gather()).all()):
                 return layer.name
         return None  # the sum alone has overflowed
 

@@ -32,6 +32,9 @@ _FILL = 0.85
 _WAITING_FILL = 0.25
 """The same while the steps wait, when each byte costs time."""
 
+_LONGEST_WAIT = 3.0
+"""Steps that the bytes of such a round may take."""
+
 _RETURN = 1.2
 """Dense rounds return at so many times the bits at which they ended, lest the forms flicker."""
 
@@ -130,13 +133,16 @@ def wire_seconds(period: float, latency: float) -> float:
     return _FILL * max(period, latency / (MOST_ROUNDS - 1))
 
 
-def waiting_bits(num_ranks: int, has_soared: bool = False) -> float:
-    """The least bits for each weight while the steps wait for their rounds.
+def waiting_bits(step: float, bit_time: float, has_soared: bool = False) -> float:
+    """The least bits for each weight while the steps wait for their rounds; see `choose_form`.
 
-    A thinner round would leave most of the drift that they wait to be rid of. A sum of more than
-    two ranks' signs is thinned again, and so comes late however long they wait.
+    A thinner round would leave most of the drift that they wait to be rid of. But only a drift
+    that has soared is worth any time.
     """
-    return DENSE_BITS if has_soared or num_ranks > 2 else AVERAGE_BITS
+    if has_soared:
+        return DENSE_BITS
+    affordable = _LONGEST_WAIT * step / bit_time if step and bit_time else math.inf
+    return min(AVERAGE_BITS, affordable)
 
 
 def least_bits(min_steps: int, max_steps: int, headers: float) -> float:

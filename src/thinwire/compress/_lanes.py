@@ -214,6 +214,23 @@ def prefetch(_, data, at):
     return types.void(data, types.int64), generate
 
 
+@_in_place
+def words_at(_, address, count):
+    """An array of the uint16 at an address, which doesn't own them. `numba.carray` needs counted
+    references."""
+    kind = types.Array(types.uint16, 1, "C")
+
+    def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        array = context.make_array(kind)(context, builder)
+        data = builder.inttoptr(args[0], array.data.type)
+        context.populate_array(
+            array, data=data, shape=[args[1]], strides=[_WORD(2)], itemsize=2, meminfo=None
+        )
+        return array._getvalue()
+
+    return kind(types.int64, types.int64), generate
+
+
 def _word_in(context: Any, builder: Any, signature: Any, args: Any) -> Any:
     return _lanes_in(context, builder, signature, args, _WORD)
 

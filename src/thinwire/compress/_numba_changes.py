@@ -27,6 +27,7 @@ from thinwire.compress._lanes import (
     nonzero_lanes,
     prefetch,
     store_word,
+    words_at,
 )
 from thinwire.compress._numba_rounds import _MAGNITUDE, _compiled, _count_from, _threshold, to_e3m0
 from thinwire.compress._sign_code import MOST_BITS, SEGMENT
@@ -166,12 +167,25 @@ def _dot(a, b):
     return total
 
 
-_MERGE = f"float32[::1], {_TERMS}, int64, uint16[::1], int64, uint16[::1], int64"
+@_borrowing("float64(int64[::1], int64, int64, float32[::1], float32[::1])")
+def _dot_with_part(part, dtype, start, chunk, spare):
+    """Where the chunk at `start` overlaps a row of `Scattered.table`."""
+    first, stop = max(part[0], start), min(part[1], start + chunk.size)
+    if first >= stop:
+        return 0.0
+    words = words_at(part[2], (part[1] - part[0]) * (2 if dtype == _FLOAT32 else 1))
+    _fetch_next(words, dtype, first - part[0])
+    _read(words, dtype, first - part[0], spare[: stop - first])
+    return _dot(spare[: stop - first], chunk[first - start :])
+
+
+_MERGE = f"float32[::1], {_TERMS}, int64, uint16[::1], int64, int64[:, ::1], int64"
 
 
 @_borrowing(f"float64({_MERGE}, float32[::1], float32[::1])")
 def _merge(theta, terms, num_added, x, x_dtype, grad, grad_dtype, chunk, spare):
     product = 0.0
+    part = 0
     for start in range(0, theta.size, _CHUNK):
         common = theta[start : start + _CHUNK]
         _fetch_next(theta.view(np.uint16), _FLOAT32, start)
@@ -184,17 +198,18 @@ def _merge(theta, terms, num_added, x, x_dtype, grad, grad_dtype, chunk, spare):
         if x.size:
             _add_terms(chunk, start, terms, num_added, MOST_TERMS, np.float32(-1))
             _add_to(x, x_dtype, start, chunk[: common.size])
-        if grad.size:
-            _fetch_next(grad, grad_dtype, start)
-            _read(grad, grad_dtype, start, spare[: common.size])
-            product += _dot(spare[: common.size], chunk)
+        while part < len(grad):
+            product += _dot_with_part(grad[part], grad_dtype, start, chunk[: common.size], spare)
+            if grad[part, 1] > start + _CHUNK:
+                break
+            part += 1
     return product
 
 
 @_compiled(f"float64({_MERGE})")
 def merge(theta, terms, num_added, x, x_dtype, grad, grad_dtype):
     """Add the first terms to `theta` and to `x`, and subtract the others from `x`. Returns the
-    product of `grad` and what `x` has got. `x` and `grad` may be empty."""
+    product of `grad`, which is a `Scattered.table`, and what `x` has got. Both may be empty."""
     chunk = np.empty(_CHUNK, np.float32)
     spare = np.empty(_CHUNK, np.float32)
     return _merge(theta, terms, num_added, x, x_dtype, grad, grad_dtype, chunk, spare)

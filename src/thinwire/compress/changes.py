@@ -18,6 +18,7 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 
+from thinwire._base.scattered import Scattered
 from thinwire.compress import _signs
 from thinwire.compress._native import change_kernels
 from thinwire.compress._signs import SIGN_BYTES, Sample, add_signs, to_signs
@@ -38,6 +39,7 @@ three, and more take the form in torch operations."""
 _LARGEST = torch.finfo(torch.float32).max
 
 _NO_WORDS = np.empty(0, np.uint16), 0
+_NO_PARTS = np.empty((0, 3), np.int64), 0
 _NO_FLOATS = np.empty(0, np.float32)
 _NO_TERM = np.empty((0, 0), np.uint8), _NO_FLOATS
 
@@ -134,7 +136,7 @@ def add_changes(
     terms: Sequence[Blocks],
     x: torch.Tensor | None = None,
     own: Blocks | None = None,
-    grad: torch.Tensor | None = None,
+    grad: Scattered | None = None,
 ) -> torch.Tensor | float:
     """Sum the terms in their order, and add that to `theta`. Add it also to `x`, less `own`.
 
@@ -147,9 +149,9 @@ def add_changes(
     all_terms = terms if own is None else [*terms, own]
     for term in all_terms:
         check_blocks(term, blocks_in(count))
-    if (native := _kernels_for(all_terms, theta, x, grad)) is not None:
-        table = _table(all_terms)
-        product = native.merge(theta.numpy(), table, len(terms), *_words(x), *_words(grad))
+    if (native := _kernels_for(all_terms, theta, x, grad and grad.like)) is not None:
+        parts = _NO_PARTS if grad is None else (grad.table(), DTYPES.index(grad.like.dtype))
+        product = native.merge(theta.numpy(), _table(all_terms), len(terms), *_words(x), *parts)
         return 0.0 if grad is None else torch.tensor(product, dtype=theta.dtype, device="cpu")
     total = theta.new_zeros(blocks_in(count), BLOCK)
     change = total.view(-1)[:count]
@@ -164,8 +166,8 @@ def add_changes(
     if grad is None:
         return 0.0
     if theta.is_cpu:  # in float64 as in the kernel, so that the order of the sum doesn't show
-        return grad.double().dot(change.double()).to(theta.dtype)
-    return grad.to(change.dtype).dot(change)
+        return grad.gather().double().dot(change.double()).to(theta.dtype)
+    return grad.gather().to(change.dtype).dot(change)
 
 
 def _kernels_for(

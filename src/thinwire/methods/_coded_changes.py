@@ -16,6 +16,7 @@ from typing import NamedTuple, TypeAlias
 import numpy as np
 import torch
 
+from thinwire._base.scattered import Scattered
 from thinwire._base.thin_rounds import bits_of
 from thinwire.compress._native import load_change_kernels
 from thinwire.compress._sign_code import pack_signs, unpack_signs
@@ -109,7 +110,7 @@ def merge(
     terms: Sequence[Change],
     x: torch.Tensor | None = None,
     own: Coded | None = None,
-    grad: torch.Tensor | None = None,
+    grad: Scattered | None = None,
 ) -> torch.Tensor | float:
     """Add the terms to `theta`, with the same bits on all devices. Add them also to `x`, which
     loses its `own` change instead. Returns the product of `grad` and what `x` has got."""
@@ -128,6 +129,11 @@ def scaled(change: Change, factor: float) -> Change:
         return change
     with np.errstate(all="ignore"):  # a change that has diverged is no reason for a warning
         return Blocks(change.bits, change.scale_B * np.float32(factor))
+
+
+def is_finite(change: Change) -> bool:
+    """Whether a change in main memory has no NaN or infinity, which its scales would show."""
+    return isinstance(change, _Blank) or bool(np.isfinite(change.scale_B).all())
 
 
 def _with_values(changes: Sequence[Change]) -> list[Blocks]:

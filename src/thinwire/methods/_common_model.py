@@ -22,9 +22,10 @@ import torch
 
 from thinwire._base.devices import spare_memory
 from thinwire._base.flat import Layer, pieces
+from thinwire._base.scattered import Scattered
 from thinwire.collectives._moves import rank_in_run
 from thinwire.compress.few_bits import BLOCK
-from thinwire.methods._coded_changes import Coded, Round, code, merge
+from thinwire.methods._coded_changes import Coded, Round, code, is_finite, merge
 from thinwire.methods.outer import outside
 from thinwire.wire.base import Comm
 from thinwire.wire.staging import HostCopy, copied_to, on_accelerator
@@ -117,12 +118,14 @@ class CommonModel:
 
     Attributes:
         averaged: the worker's steps whose average is in its weights.
+        spoilt: an offer that wasn't finite, and so has been held back.
     """
 
     def __init__(self, theta_P: torch.Tensor, parts: Sequence[slice], device: torch.device):
         self.theta_P = theta_P
         self.parts = parts
         self.averaged = 0.0
+        self.spoilt: Offer | None = None
         self._is_apart = theta_P.device != device
         self._lock = threading.Lock()
         self._offers: deque[Offer] = deque()  # those that θ lacks
@@ -171,7 +174,7 @@ class CommonModel:
         comm: Comm,
         params_P: torch.Tensor,
         frozen: Sequence[Layer],
-        grad_P: torch.Tensor | None,
+        grad_P: Scattered | None,
         step: int,
     ) -> torch.Tensor | float:
         """Give the weights what has arrived, in place of what they have sent.
@@ -201,7 +204,7 @@ class CommonModel:
             return slope
 
     def _correct(
-        self, params_P: torch.Tensor, frozen: Sequence[Layer], grad_P: torch.Tensor | None
+        self, params_P: torch.Tensor, frozen: Sequence[Layer], grad_P: Scattered | None
     ) -> torch.Tensor | float:
         correction_P, self._correction_P = self._correction_P, None
         replaces, self._replaces_weights = self._replaces_weights, False
@@ -216,7 +219,7 @@ class CommonModel:
                     change = copied_to(change, x.device)
                 x[piece].add_(change)
                 if grad_P is not None:
-                    slope += grad_P[span][piece].to(change.dtype).dot(change)
+                    slope += grad_P[span][piece].gather().to(change.dtype).dot(change)
         return slope
 
     def on_host(self, comm: Comm) -> torch.Tensor:
@@ -242,9 +245,12 @@ class CommonModel:
                 if offer in self._offers:  # or a jump has made it void
                     self._code(comm, offer, weights)
                 offer.weights = []
-        if offer is None or not offer.coded:
-            return [None] * len(self.parts)
-        return [coded.on_host(comm) for coded in offer.coded]
+        changes = [coded.on_host(comm) for coded in offer.coded] if offer else []
+        if changes and all(map(is_finite, changes)):
+            return [*changes]
+        if changes:
+            self.spoilt = self.spoilt or offer
+        return [None] * len(self.parts)
 
     def receive(self, comm: Comm, terms: Sequence[Round], own: Offer | None) -> None:
         """Take a round's sum. All ranks do so in one order, so that θ has the same bits."""
@@ -298,7 +304,7 @@ class CommonModel:
             self._add(comm, self._sums.popleft(), self._correction_P, None)
 
     def _add(
-        self, comm: Comm, total: _Sum, x_P: torch.Tensor, grad_P: torch.Tensor | None
+        self, comm: Comm, total: _Sum, x_P: torch.Tensor, grad_P: Scattered | None
     ) -> torch.Tensor | float:
         own: Sequence[Coded | None] = [None] * len(self.parts)
         if total.own is not None and total.own in self._offers:

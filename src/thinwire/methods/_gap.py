@@ -20,17 +20,23 @@ from typing import NamedTuple, Protocol, runtime_checkable
 
 import torch
 
+from thinwire._base.scattered import Scattered
 from thinwire.wire.staging import HostCopy
 
 _LIMIT = 0.02
-"""The gap, as a share of the loss, from which the ranks wait."""
+"""The gap, as a share of the loss, from which the ranks wait if that at most doubles their time.
+Much of a gap comes back when the rate decays, so the limit grows with a higher price."""
 
-_LIMIT_AGAIN = 0.01
-"""The same after a wait, since the training is then known to be delicate."""
+_DEAREST = 4.0
+"""The price up to which it grows."""
 
-_SOARING = 0.06
-"""A gap that gets this far before the ranks can act has doubled in a step or two. So fast a drift
-also outgrows what a round of signs takes back, and a try at the same rate would do lasting harm."""
+_AGAIN = 0.5
+"""The part of the limit that holds after a wait, since the training is then known to be delicate."""
+
+_SOARING = 3.0
+"""A gap that gets to so many times the limit before the ranks can act has doubled in a step or two.
+So fast a drift also outgrows what a round of signs takes back, and a try at the same rate would do
+lasting harm. That isn't so while the loss falls steeply, as in the first steps without a warm-up."""
 
 _RISE = 0.3
 """A loss that rises by this share of itself during a wait shows such a drift too."""
@@ -73,6 +79,10 @@ class Backward(NamedTuple):
 class Script(Protocol):
     """The body of a script's loop."""
 
+    def scattered_gradient(self) -> Scattered:
+        """The gradient of the step that the optimizer has just taken."""
+        ...
+
     def take_backward(self) -> Backward:
         """What belongs to the gradient of the step that the optimizer has just taken."""
         ...
@@ -89,11 +99,13 @@ class GapReport(NamedTuple):
         gap: the sum of their gaps, as shares of the loss.
         steps: their number.
         rate: the learning rate of the last one.
+        trend: the sum of their losses above the running mean, as shares of the loss.
     """
 
     gap: float = 0.0
     steps: float = 0.0
     rate: float = 0.0
+    trend: float = 0.0
 
 
 class Wait(NamedTuple):
@@ -128,12 +140,18 @@ class Gap:
         self._lowest = math.inf  # the loss during this wait
         self._last_loss: float | None = None
         self._num_losses = 0
-        self._gap = self._steps = 0.0
+        self._gap = self._steps = self._trend = 0.0
 
     @property
     def wait(self) -> Wait:
         """What the ranks have found by the last round."""
         return Wait(*self._state.tolist())
+
+    @property
+    def size(self) -> float:
+        """The gap of the last steps, as a share of the loss."""
+        # A drift that swings, and is merged several steps late, may show with either sign.
+        return abs(self._gap) / max(self._steps, _FEWEST_STEPS)
 
     def note_step(self, share: float, slope: torch.Tensor | float, backward: Backward) -> None:
         """The worker has merged corrections whose product with its gradient was `slope`."""
@@ -144,14 +162,15 @@ class Gap:
 
     def report(self) -> GapReport:
         """The steps whose numbers have reached the host. It doesn't wait for a GPU."""
-        gap = steps = 0.0
+        gap = steps = trend = 0.0
         while self._unread and self._unread[0][1].has_arrived():
             share, copy = self._unread.popleft()
             slope, loss, self._rate = (math.nan if x.is_meta else float(x) for x in copy.wait())
             if math.isfinite(slope + loss) and (scale := self._scale_with(loss)):
                 gap += share * (self._rise(scale) - slope / 2 / scale)
+                trend += share * (loss - self._loss) / scale
             steps += share
-        return GapReport(gap, steps, self._rate)
+        return GapReport(gap, steps, self._rate, trend)
 
     def _scale_with(self, loss: float) -> float:
         """The size of the loss lately; 0 while it is unknown."""
@@ -175,21 +194,26 @@ class Gap:
         rise = (self._loss - self._lowest) / scale
         return rise if rise > _RISE and self._loss - self._lowest > self._spread else 0.0
 
-    def judge(self, reports: Collection[GapReport]) -> None:
-        """Take in all ranks' reports of a round. All have the same, and so decide alike."""
+    def judge(self, reports: Collection[GapReport], price: float) -> None:
+        """Take in a round. All ranks give the same arguments, and so decide alike.
+
+        Args:
+            reports: those of all ranks.
+            price: how many times as long a step would take if it waited.
+        """
         steps = math.fsum(report.steps for report in reports)
         rate = max(report.rate for report in reports)
         self._gap = self._gap * _MEMORY**steps + math.fsum(report.gap for report in reports)
         self._steps = self._steps * _MEMORY**steps + steps
-        # A drift that swings, and is merged several steps late, may show with either sign.
-        size = abs(self._gap) / max(self._steps, _FEWEST_STEPS)
-        wait = self.wait
-        if not wait.is_on and size > (_LIMIT_AGAIN if wait.length else _LIMIT):
+        self._trend = self._trend / 2**steps + math.fsum(report.trend for report in reports)
+        size, wait = self.size, self.wait
+        limit = _LIMIT * min(max(price, 2), _DEAREST) / 2
+        if not wait.is_on and size > limit * (_AGAIN if wait.length else 1):
             length = min(max(2 * wait.length, _SHORTEST_WAIT), _LONGEST_WAIT)
             wait = Wait(is_on=True, steps_left=length, length=length, rate=rate)
         if wait.is_on:
             # The reports of the last steps before a wait come during it.
-            has_soared = bool(wait.has_soared) or size > _SOARING
+            has_soared = bool(wait.has_soared) or (size > _SOARING * limit and self._trend > 0)
             wait = wait._replace(has_soared=has_soared, steps_left=max(wait.steps_left - steps, 0))
             if not wait.steps_left and rate <= wait.rate * (_DECAYED if has_soared else 1.0):
                 wait = Wait(length=wait.length)

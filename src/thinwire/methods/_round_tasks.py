@@ -18,7 +18,6 @@ import contextlib
 import functools
 import math
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
@@ -66,6 +65,7 @@ class Status(NamedTuple):
         jump: its last one, until it has merged the ranks' agreement on it.
         is_overdue: whether it can take no further step until they agree.
         is_ending: whether it has taken its last step.
+        has_rest: whether it has then left something unsent that matters.
         is_by_speed: whether faster workers take more steps, unless the steps wait.
         is_waiting: whether each step waits for its own round.
         is_paced: whether its script often has collectives, which a round mustn't hold up.
@@ -77,6 +77,7 @@ class Status(NamedTuple):
     jump: Jump | None = None
     is_overdue: bool = False
     is_ending: bool = False
+    has_rest: bool = True
     is_by_speed: bool = False
     is_waiting: bool = False
     is_paced: bool = False
@@ -105,7 +106,6 @@ class _News(NamedTuple):
     """What a rank tells all others in a round. Most fields are those of `Status`.
 
     Attributes:
-        is_thin: whether its offer has signs.
         jumped_at: the global step of a jump on which the ranks have yet to agree, or 0.
         settled_in: the last round that, as far as it knows, has ended with such an agreement.
     """
@@ -114,7 +114,7 @@ class _News(NamedTuple):
     step: float
     is_ending: float
     is_overdue: float
-    is_thin: float
+    has_rest: float
     jumped_at: float
     settled_in: float
     reading: Reading
@@ -126,7 +126,7 @@ class _News(NamedTuple):
 
     @staticmethod
     def of(numbers: Sequence[float]) -> _News:
-        fields: list[Any] = [*numbers[:-5], Reading(*numbers[-5:-3]), GapReport(*numbers[-3:])]
+        fields: list[Any] = [*numbers[:-6], Reading(*numbers[-6:-4]), GapReport(*numbers[-4:])]
         return _News(*fields)
 
 
@@ -163,7 +163,7 @@ class Rounds:
         held_until: the time up to which no round sends, since the script is in a collective.
         num_begun: the rounds that this rank has begun.
         has_ended: whether its worker begins no further one.
-        needs_dense_round: whether some rank has sent signs, and all have taken their last steps.
+        needs_dense_round: whether some rank has a rest, and all have taken their last steps.
         speed_of_all: all workers' samples over this one's.
         has_carried_steps: whether some rank has taken a step between the last two rounds.
         steps: the global step that each rank had completed in its last round.
@@ -192,8 +192,6 @@ class Rounds:
         self._ending = 0  # the last round whose sum has come
         self._num_done = 0
         self._last_allowed = math.inf
-        self._has_thinned = False
-        self._counted = 0.0
         self._rests: dict[int, Rests] = {}
 
     def connect(self, comm: Comm, name: str) -> None:
@@ -337,11 +335,11 @@ class Rounds:
     def _start(self, offer: Offer | None) -> Task:
         self.num_begun = number = self.num_begun + 1
         before = [self._tasks[-1]] if self._tasks else []
-        program = functools.partial(self._run, number, self._news(offer), offer, before)
+        program = functools.partial(self._run, number, self._news(), offer, before)
         self._tasks.append(self._line.start(program, f"round {number % _NUM_KEYS}"))
         return self._tasks[-1]
 
-    def _news(self, offer: Offer | None) -> _News:
+    def _news(self) -> _News:
         status, settled = self.status, self.settled
         jump = self._unsettled_jump(settled)
         return _News(
@@ -350,7 +348,7 @@ class Rounds:
             step=math.inf if self.has_ended else status.step,
             is_ending=status.is_ending,
             is_overdue=jump is not None and status.is_overdue,
-            is_thin=offer is not None and offer.density > 0,
+            has_rest=status.has_rest,
             jumped_at=0.0 if jump is None else jump.step,
             settled_in=settled.round,
             reading=self._steering.reading,
@@ -384,7 +382,6 @@ class Rounds:
         self._num_done = number
 
     def _sum(self, comm: Comm, offer: Offer | None, transfer: Transfer) -> list[Round]:
-        began = time.thread_time()
         model = self._model
         own = model.changes_of(comm, offer)
         counts = [part.stop - part.start for part in model.parts]
@@ -399,17 +396,13 @@ class Rounds:
             form = Changes(counts, self._rests[living.size], density, device)
             return coded_sum(living, form, sent, transfer.exchange)
 
-        terms = among_survivors(comm, sum_among)
-        if not comm.simulated:  # rounds overlap in one thread, so none may be counted twice
-            began, self._counted = max(began, self._counted), time.thread_time()
-            comm.meter.coded += self._counted - began
-        return terms
+        return among_survivors(comm, sum_among)
 
     def _take_in(self, comm: Comm, news: dict[int, _News]) -> None:
-        self._gap.judge([each.report for each in news.values()])
         self._steering.readings = {rank: each.reading for rank, each in news.items()}
-        self._has_thinned |= any(each.is_thin for each in news.values())
-        self.needs_dense_round = self._has_thinned and all(x.is_ending for x in news.values())
+        self._gap.judge([each.report for each in news.values()], self._steering.price_of_waiting)
+        has_rest = any(each.has_rest for each in news.values())
+        self.needs_dense_round = has_rest and all(x.is_ending for x in news.values())
         work = math.fsum(each.work for each in news.values())
         self.has_carried_steps = work != self._work
         self._work = work

@@ -8,9 +8,9 @@ from __future__ import annotations
 import statistics
 from collections import deque
 from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
-from thinwire._base.thin_rounds import DENSE_BITS, RoundForm, choose_form, header_bits
+from thinwire._base.thin_rounds import DENSE_BITS, RoundForm, choose_form, header_bits, waiting_bits
 from thinwire.methods._transfers import Transfer
 
 _REMEMBERED = 5
@@ -22,6 +22,17 @@ busy processor, or Python's turns between threads, would otherwise pass for a na
 
 _PROBED_SHARE, _MOST_PROBED = 1 / 16, 1 << 19
 """The first timing sends this share of a dense round, and at most so many bytes."""
+
+
+class Limits(Protocol):
+    """The settings of `Continuous` that bound a round."""
+
+    @property
+    def max_steps(self) -> int: ...
+    @property
+    def min_steps(self) -> int: ...
+    @property
+    def signs(self) -> bool: ...
 
 
 class Reading(NamedTuple):
@@ -41,27 +52,22 @@ class Steering:
 
     Args:
         numel: the weights of the model.
-        min_steps: from one of this rank's offers to the next.
-        max_steps: in which the link must carry an average.
-        may_thin: whether a slow link gets signs.
+        settings: those of the method.
         is_simulated: whether times are exact.
 
     Attributes:
+        settings: as given. They may be replaced.
         form: that of the last offer.
         readings: the newest of each living rank.
         latency: the seconds of a round without bytes.
     """
 
-    def __init__(
-        self, numel: int, min_steps: int, max_steps: int, may_thin: bool, is_simulated: bool
-    ):
+    def __init__(self, numel: int, settings: Limits, is_simulated: bool):
+        self.settings = settings
         self.form = RoundForm()
         self.readings: Mapping[int, Reading] = {}
         self.latency = 0.0
         self._numel = max(numel, 1)
-        self._min_steps = min_steps
-        self._max_steps = max_steps
-        self._may_thin = may_thin
         self._least_seconds = 0.0 if is_simulated else _LEAST_SECONDS
         self._jitter = 0.0 if is_simulated else _JITTER
         self._steps: deque[float] = deque(maxlen=_REMEMBERED)
@@ -93,6 +99,13 @@ class Steering:
         """The time of a round in the present form."""
         return self.latency + self.form.bits * self._bit_time
 
+    @property
+    def price_of_waiting(self) -> float:
+        """How many times as long a step takes if it waits for its round. Equal on all ranks."""
+        step = max(self.step_times)
+        seconds = self.latency + waiting_bits(step, self._bit_time) * self._bit_time
+        return 1 + seconds / step if step else 1.0
+
     def note_step(self, seconds: float) -> None:
         """The worker has taken a step, and not waited for another rank in that time."""
         self._steps.append(seconds)
@@ -108,22 +121,23 @@ class Steering:
         if transfer.byte_time is not None:
             self._bit_times.append(transfer.byte_time * self._numel / 8)
 
-    def choose(self, step: float, least_bits: float = 0.0) -> RoundForm:
+    def choose(self, step: float, is_waiting: bool = False, has_soared: bool = False) -> RoundForm:
         """The form of the next offer.
 
         Args:
             step: the seconds from one step of the ranks to the next.
-            least_bits: `waiting_bits` if each step waits for its own round.
+            is_waiting: whether each step waits for its own round.
+            has_soared: see `waiting_bits`.
         """
         self.form = choose_form(
             step=step,
             latency=self.latency,
             bit_time=self._bit_time,
             headers=header_bits(self._numel, len(self.readings)),
-            min_steps=self._min_steps,
-            max_steps=self._max_steps,
-            least=least_bits,
-            may_thin=self._may_thin,
+            min_steps=self.settings.min_steps,
+            max_steps=self.settings.max_steps,
+            least=waiting_bits(step, self._bit_time, has_soared) if is_waiting else 0.0,
+            may_thin=self.settings.signs,
             least_seconds=self._least_seconds,
             last=self.form,
         )

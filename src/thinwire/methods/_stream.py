@@ -24,23 +24,26 @@ import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 import torch
 
 from thinwire import collectives
 from thinwire._base import clock
+from thinwire._base.advice import worded
 from thinwire._base.flat import digest
 from thinwire._base.observing import explain, tell
-from thinwire._base.thin_rounds import AVERAGE_BITS, waiting_bits
-from thinwire.errors import DeadlineError, ThinwireError
+from thinwire._base.scattered import Scattered
+from thinwire._base.thin_rounds import AVERAGE_BITS
+from thinwire.errors import DeadlineError, NonFiniteError, ThinwireError
 from thinwire.methods._coded_changes import prepare_changes
 from thinwire.methods._common_model import CommonModel, Offer, has_room, parts_of
 from thinwire.methods._edits import Edit, EditWatch
 from thinwire.methods._gap import Backward, Gap, Script, Wait
 from thinwire.methods._jumps import Jump, KeptZeros
+from thinwire.methods._rest import Rest
 from thinwire.methods._round_tasks import Rounds, Settled, Status, numbers_in, numbers_packet
-from thinwire.methods._steering import Reading, RoundForm, Steering
+from thinwire.methods._steering import Limits, Reading, RoundForm, Steering
 from thinwire.methods.meetings import HasPlace
 from thinwire.units import format_time
 from thinwire.wire._survivors import among_survivors
@@ -81,17 +84,36 @@ _serial = itertools.count()
 """Names the streams of a process. After a restart, the last one may still be ending its round."""
 
 
-class Settings(Protocol):
+@runtime_checkable
+class Settings(Limits, Protocol):
     """Those of `Continuous` that a stream needs."""
 
     @property
-    def max_steps(self) -> int: ...
-    @property
-    def min_steps(self) -> int: ...
-    @property
     def fragments(self) -> int: ...
     @property
-    def signs(self) -> bool: ...
+    def lr_scale(self) -> float: ...
+    @property
+    def follows_speed(self) -> bool: ...
+
+
+def follows_settings(w: Worker, method: object) -> bool:
+    """Give a script's stream other settings, and return whether it could take them. A restart would
+    wait for the rounds under way, and forget what they have measured. All ranks call."""
+    stream = w.under_way.get(_KEY)
+    if not (isinstance(stream, Stream) and isinstance(method, Settings)):
+        return False
+    if stream._rounds.has_ended or method.fragments != stream._method.fragments:
+        return False
+    stream._method = stream._steering.settings = method
+    stream._is_by_speed = method.follows_speed
+    stream._publish()
+    return True
+
+
+def has_caught_up(w: Worker) -> bool:
+    """Whether the common model may stand for this worker's weights; see `_rest.py`."""
+    stream = w.under_way.get(_KEY)
+    return isinstance(stream, Stream) and stream._has_caught_up()
 
 
 def averaged_step(w: Worker, rank: int) -> float:
@@ -154,9 +176,8 @@ class Stream:
         nothing_found = torch.tensor([Wait()], dtype=torch.float64, device="cpu")
         self._found = w.remember("wait", nothing_found, ranks="alike")[0]
         self._gap = Gap(self._found)
-        self._steering = Steering(
-            len(self._theta), method.min_steps, method.max_steps, method.signs, w.comm.simulated
-        )
+        self._steering = Steering(len(self._theta), method, w.comm.simulated)
+        self._rest = Rest()
         self._script = w.replica if isinstance(w.replica, Script) else None
         # Only a script can edit the weights.
         is_script = isinstance(w.replica, HasPlace)
@@ -171,7 +192,7 @@ class Stream:
         self._work = 0.0
         self._share = 1 / w.size
         self._global_step = 0.0
-        self._grad_P: torch.Tensor | None = None
+        self._grad_P: Scattered | None = None
         self._slope: torch.Tensor | float = 0.0
         self._jump: Jump | None = None
         self._num_jumps = 0
@@ -179,6 +200,7 @@ class Stream:
         self._merged = Settled()
         self._is_overdue = self._is_ending = self._is_waiting = False
         self._has_told = self._has_sent_signs = False
+        self._has_rest = True
         self._warnings: set[str] = set()
         self._places = {rank: 0.0 for rank in range(w.size) if rank != w.rank}
         self._paused: set[int] = set()
@@ -205,8 +227,9 @@ class Stream:
         the rates go with the root of the batches, and their mean by samples stays the same."""
         shares = self._w.plan.shares
         if self._is_waiting or len(set(shares)) == 1:
-            return 1.0
-        return shares[self._w.rank] ** 0.5 * sum(shares) / sum(share**1.5 for share in shares)
+            return self._method.lr_scale
+        factor = shares[self._w.rank] ** 0.5 * sum(shares) / sum(share**1.5 for share in shares)
+        return self._method.lr_scale * factor
 
     def begin_step(self) -> None:
         """A step's forward pass begins."""
@@ -221,7 +244,7 @@ class Stream:
 
         Args:
             share: this worker's part of a step's samples.
-            grad_P: the step's gradient.
+            grad_P: the step's gradient. A script's has no data.
         """
         w, max_steps = self._w, self._method.max_steps
         assert self._step_began is not None
@@ -235,9 +258,11 @@ class Stream:
         self._share = share
         if not self._is_connected:
             self._connect()
-        self._grad_P = grad_P
+        self._grad_P = self._script.scattered_gradient() if self._script else Scattered.of(grad_P)
         self._follow_gap()
         if self._is_waiting:
+            with w.phase("compute"):  # or a GPU's queue would count as a wait for the link
+                w.params[:1].to(self._theta.device if w.params.is_meta else "cpu")
             self._rounds.wait()
         self._merge()
         # What the waits below add to the slope counts for the next step.
@@ -261,10 +286,31 @@ class Stream:
             self._keep_near()
             self._merge()
         self._grad_P = None
+        self._refuse_non_finite()
+        if self._has_sent_signs:
+            self._rest.note(w.params, self._theta, None if self._is_waiting else self._gap.size)
         if self._edits is not None:
             self._edits.end_step(w.params)
         self._step_began = w.comm.now()
         self._publish()
+
+    def _refuse_non_finite(self) -> None:
+        """A look at each gradient would take a pass over it, and wait for a GPU."""
+        if (offer := self._model.spoilt) is None:
+            return
+        w = self._w
+        w.params.copy_(self._theta)  # whoever saves the model now gets the last one that is whole
+        raise NonFiniteError(
+            f"rank {w.rank}, step {w.comm.step - self._steps + offer.step}: the update is not "
+            "finite. Lower the learning rate, or "
+            + worded(
+                code="clip the gradient before optimizer.step()",
+                flags="turn on the script's gradient clipping",
+            )
+        )
+
+    def _has_caught_up(self) -> bool:
+        return self._jump is None and self._rest.is_negligible(self._w.params, self._theta)
 
     def _publish(self) -> None:
         self._rounds.status = Status(
@@ -273,6 +319,7 @@ class Stream:
             jump=self._jump,
             is_overdue=self._is_overdue,
             is_ending=self._is_ending,
+            has_rest=self._has_rest,
             is_by_speed=self._is_by_speed,
             is_waiting=self._is_waiting,
             is_paced=self._steps <= self._paced_until and not self._is_waiting,
@@ -319,8 +366,8 @@ class Stream:
         return 2 if self._gap.wait.has_soared and self._w.size > 2 else 1
 
     def _choose(self) -> RoundForm:
-        least_bits = waiting_bits(self._w.size, bool(self._gap.wait.has_soared))
-        return self._steering.choose(self._step_time, least_bits if self._is_waiting else 0.0)
+        has_soared = bool(self._gap.wait.has_soared)
+        return self._steering.choose(self._step_time, self._is_waiting, has_soared)
 
     def _oldest(self) -> float:
         return self._steps - self._model.averaged
@@ -421,6 +468,8 @@ class Stream:
             f"the loss suffers. A step then takes about {format_time(waiting)} in place of "
             f"{format_time(step)}, until the drift has calmed down"
         )
+        if steering.form.bits < AVERAGE_BITS:
+            line += ". So slow a link can't take all the drift back, and the loss may end higher"
         if alone < waiting:
             line += f". One host alone would be sooner, with at most {format_time(alone)} a step"
         return line
@@ -465,6 +514,7 @@ class Stream:
             self._take_own_round()
         # Signs leave much unsent. The dense round that then follows has these steps too.
         is_needed = self._offered < self._steps and not self._has_sent_signs
+        self._has_rest = self._has_sent_signs and not self._has_caught_up()
         offer = self._offer(RoundForm()) if is_needed else None
         self._publish()
         rounds.begin(offer, is_last=True)
@@ -475,6 +525,7 @@ class Stream:
             program = functools.partial(rounds.sum_the_rest, offer=self._offer(RoundForm()))
             w.comm.start(program, f"stream {self._number} ends").wait()
         self._merge()
+        self._refuse_non_finite()
         w.params.copy_(self._theta)
 
     def _connect(self) -> None:

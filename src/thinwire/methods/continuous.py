@@ -39,7 +39,8 @@ class Continuous(Method):
     `Δ = Σ_r s_r · c_r` has arrived, `θ ← θ + Δ` and `x_r ← x_r + Δ − c_r`. Here s_r is the worker's
     share of a step's samples. So x_r is always the common model θ plus what has yet to arrive. A
     worker that has no new step sends nothing. With signs, `round` gives the largest entries 1.5
-    times their mean size, and all others zero. One dense round then ends the training.
+    times their mean size, and all others zero. One dense round then ends the training, unless a
+    decaying learning rate has let the signs catch up.
 
     It is no paper's method, but draws on six. The fragments and their 4 bits are from Streaming
     DiLoCo. The merge that keeps the local progress is from LOSCAR-SGD. Taking whatever work is
@@ -139,14 +140,10 @@ class Continuous(Method):
         is_on_demand = is_task and self.pace != "equal" and w.before_step is None
         is_by_speed = is_on_demand or (self.pace == "speed" and not is_task)
         with Stream(w, self, is_by_speed) as stream:
-            if is_by_speed:
-                batches = _on_demand(w, stream) if is_task else w.batches()
-            else:
-                batches = _in_step(w)
-            for batch in batches:
+            for batch in _on_demand(w, stream) if is_on_demand else _in_step(w):
                 stream.begin_step()
                 grad_P = w.gradient(batch)
-                w.apply(grad_P, self.lr_scale * stream.rate_factor)
+                w.apply(grad_P, stream.rate_factor)
                 stream.end_step(batch.weight, grad_P)
             stream.flush()
 

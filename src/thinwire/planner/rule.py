@@ -299,7 +299,7 @@ def _form(situation: Situation, step: float, is_waiting: bool) -> RoundForm:
         headers=situation.headers,
         min_steps=MIN_STEPS,
         max_steps=situation.max_steps,
-        least=waiting_bits(len(situation.step_times)) if is_waiting else 0.0,
+        least=waiting_bits(step, situation.bit_time) if is_waiting else 0.0,
     )
 
 

@@ -212,9 +212,16 @@ class Runner:
             self._fiber = None
             self.advance()
 
-    def switch(self, method: Method) -> None:
-        """Restart with another method, which inherits the state's tensors. May block."""
+    def switch(self, method: Method, restarts: bool = True) -> None:
+        """Go on with another method, which inherits the state's tensors. May block.
+
+        Args:
+            method: the new one.
+            restarts: false if the program that is under way has taken its settings.
+        """
         self.method, self._program = method, method.worker
+        if not restarts:
+            return
         saved = self.method_state()
         saved.state, saved.ranks = vars(self.worker.state), {}
         self.restart(saved)

@@ -4,9 +4,8 @@
          the exchange costs time            the ranks' speeds differ, their batches can't,
                                             and the loop allows it
 
-A training never goes back, so no optimizer states have to be merged. A script that names
-`continuous` begins in the middle. The first arrow waits until the optimizer has been seen to keep
-a merge (`_merges.py`).
+A script that names `continuous` begins in the middle. The first arrow waits until the optimizer has
+been seen to keep a merge (`_merges.py`). A training goes back only if a hook turns out not to.
 """
 
 from __future__ import annotations
@@ -21,7 +20,9 @@ from thinwire._base.advice import method_words
 from thinwire.loop.auto._drift import GradientSigns
 from thinwire.loop.auto._merges import MergeCheck
 from thinwire.loop.auto._reviews import Reviews, TimesReport
+from thinwire.loop.base._equalize import equalize
 from thinwire.loop.base._links import Link, spare_host_memory, time_link
+from thinwire.loop.base._optimizer import state_tensors
 from thinwire.loop.core._division import Mode
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._running import running
@@ -89,7 +90,7 @@ class Chooser:
         self._are_apart = isinstance(asked, Continuous)
         self._has_surveyed = False
         self._merge_checks = merge_checks
-        self._is_checking = False  # whether only the optimizers' verdicts keep the steps exact
+        self._is_checking = False  # whether local steps still depend on the optimizers' verdicts
         self._merge_obstacle = ""
         self._num_timed = TIMED_STEPS
         self._steps_of_others = weakref.WeakKeyDictionary(
@@ -184,7 +185,8 @@ class Chooser:
         if self._is_reviewing and not self._first.method.follows_speed:
             self._timer.end()
         if isinstance(self._first.method, Continuous) and self._signs.is_watching:
-            self._signs.add(max((x.flat.grad_P for x in self._loops), key=len))
+            largest = max((loop.flat for loop in self._loops), key=lambda flat: len(flat.params_P))
+            self._signs.add(largest.scattered_grad())
         if not self._first.method.follows_speed:
             self.after_round()
 
@@ -303,6 +305,7 @@ class Chooser:
             list(self._kind()),
             self._timer.loading.workers,
             any(check.is_open for check in checks),
+            any(check.needs_exact_steps for check in checks),
             next((check.cause for check in checks if check.undoes_merges), ""),
             sum(other._link.exchange for other in beside if other._link is not None),
             any(other._are_apart for other in beside),
@@ -311,7 +314,7 @@ class Chooser:
             self._give_up()
             return None
         times, spare, lengths, hindered, factors, kinds, *further = zip(*reports, strict=True)
-        workers, are_open, obstacles, other_exchanges, are_others_apart = further
+        workers, are_open, need_exact, obstacles, other_exchanges, are_others_apart = further
         if len(self._timer.seconds) < self._num_timed:
             self._num_timed = max(self._num_timed, max(workers) + 2)
         times = tuple(max(step_time, 1e-9) for step_time in times)
@@ -339,7 +342,13 @@ class Chooser:
             batch_factors=factors if all(factors) else (),
             **Kind(*kinds[0]).fields(max(lengths) or None),  # the ranks' weights may differ by now
         )
+        if self._are_apart and self._is_checking:
+            self._merge_obstacle = max(obstacles)
+            self._is_checking = any(are_open) and not self._merge_obstacle
+            if self._merge_obstacle:
+                return advise(situation, lambda option: option.method == "ssgd")
         if self._are_apart:
+            situation = replace(situation, by_speed=situation.by_speed and not self._is_checking)
             return advise(situation, lambda option: option.method != "ssgd")
         # Beside local steps, an exact one would wait for the slowest rank and for their fragments.
         is_leaving = self._is_checking or any(are_others_apart)
@@ -355,10 +364,11 @@ class Chooser:
             return advice
         self._merge_obstacle = max(obstacles)
         self._is_checking = any(are_open) and not self._merge_obstacle
-        if not (self._is_checking or self._merge_obstacle):
-            return advice
-        for check in checks:
+        for check in checks if self._is_checking or self._merge_obstacle else ():
             check.start()
+        if not (any(need_exact) or self._merge_obstacle):
+            situation = replace(situation, by_speed=situation.by_speed and not self._is_checking)
+            return advise(situation, is_allowed)
         return advise(situation, lambda option: option.method == "ssgd")
 
     def _kind(self) -> Kind:
@@ -385,6 +395,12 @@ class Chooser:
         self._division.speeds = [1 / seconds for seconds in situation.step_times]
         if method != self._first.method:
             self._switch(method)
+        if self._are_apart and advice.best.method == "ssgd":
+            self._are_apart = False
+            for loop in self._loops:
+                weights = {"weights": loop.flat.params_P.data}
+                equalize(loop.control, weights | state_tensors(loop.optimizer))
+                loop.flat.push()
 
     def _switch(self, method: Method) -> None:
         for loop in self._loops:

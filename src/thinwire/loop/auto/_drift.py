@@ -11,8 +11,10 @@ from collections.abc import Sequence
 
 import torch
 
+from thinwire._base.scattered import Scattered
+
 _SAMPLES = 256
-"""Weights whose gradients are compared."""
+"""At least so many weights have their gradients compared."""
 
 _FEWEST = 64
 """With fewer of them, noise would often pass for a direction."""
@@ -35,23 +37,19 @@ class GradientSigns:
 
     def __init__(self) -> None:
         self.is_watching = True
-        self._places = torch.empty(0, dtype=torch.int64, device="cpu")
         self._numel = 0
         self._sum: torch.Tensor | None = None
         self._count = 0
         self._directions: list[torch.Tensor] = []
 
-    def add(self, grad_P: torch.Tensor) -> None:
+    def add(self, grad_P: Scattered) -> None:
         """Take in a step's gradient, without waiting for its device."""
-        if len(grad_P) != self._numel:  # at first, and when layers were unfrozen
-            self._numel = len(grad_P)
-            count = min(_SAMPLES, self._numel)
-            # Multiples of the golden ratio spread evenly, and follow no matrix's rows or columns.
-            places = [int(i * 0.618033988749895 % 1 * self._numel) for i in range(1, count + 1)]
-            self._places = torch.tensor(places, dtype=torch.int64, device=grad_P.device)
+        if len(grad_P.like) != self._numel:  # at first, and when layers were unfrozen
+            self._numel = len(grad_P.like)
             self._sum = None
+        stride = max(self._numel // _SAMPLES - 1, 0) | 1  # an odd one follows no column of a matrix
         # Signs give each layer the same say, whatever the size of a batch or the loss's scale is.
-        signs = grad_P[self._places.to(grad_P.device)].float().sign().nan_to_num_()
+        signs = grad_P.gather(stride).float().sign().nan_to_num_()
         self._count = 1 if self._sum is None else self._count + 1
         self._sum = signs if self._sum is None else self._sum.add_(signs)
 

@@ -56,8 +56,9 @@ class _Leak(NamedTuple):
 class MergeCheck:
     """Watches the steps of one loop's optimizer, and warns if it undoes the method's merges.
 
-    It begins by itself under local steps. `auto` starts it before it leaves exact gradients. All
-    ranks then shift the same weights alike, so their replicas stay equal.
+    It begins by itself under local steps. For an optimizer that isn't torch's own, `auto` starts it
+    before it leaves exact gradients. All ranks then shift the same weights alike, so their replicas
+    stay equal.
 
     Args:
         loop: a loop of several ranks, which has just begun.
@@ -68,6 +69,7 @@ class MergeCheck:
 
     def __init__(self, loop: Loop):
         self.undoes_merges = False
+        self._is_autos = False
         self._loop = loop
         self._is_started = False
         self._is_over = False
@@ -78,8 +80,14 @@ class MergeCheck:
 
     @property
     def is_open(self) -> bool:
-        """Whether `auto` should wait for further steps before it trusts this optimizer."""
-        return not self._is_over and (self._is_started or not _is_torchs_own(self._loop))
+        """Whether it takes further steps to know if this optimizer can be trusted."""
+        return not self._is_over and (self._is_started or _may_undo(self._loop))
+
+    @property
+    def needs_exact_steps(self) -> bool:
+        """Whether those must be exact. A hook nearly always only times or logs, and two exchanges
+        of all gradients can take minutes."""
+        return self.is_open and not _is_torchs_own(self._loop)
 
     @property
     def cause(self) -> str:
@@ -88,8 +96,8 @@ class MergeCheck:
         return f"{name} computes the weights from its own state, such as master weights"
 
     def start(self) -> None:
-        """Probe the next steps, although they are exact."""
-        self._is_started = True
+        """Probe the next steps for `auto`, which acts on the verdict."""
+        self._is_started = self._is_autos = True
 
     @contextlib.contextmanager
     def _around_step(self) -> Iterator[None]:
@@ -97,7 +105,7 @@ class MergeCheck:
         if not (self._is_started or self._is_over) and loop.body.weighs_updates:
             # A resumed run must have the bits of the whole one, where the method promises that.
             may_probe = not loop.worker.steps or isinstance(loop.method, Continuous)
-            self._is_started = may_probe and not _is_torchs_own(loop)
+            self._is_started = may_probe and _may_undo(loop)
             self._is_over = not self._is_started
         if self._is_over or not self._is_started:
             yield
@@ -127,9 +135,8 @@ class MergeCheck:
             return
         # A shift points towards zero, and the largest weights get none, so no clamp cuts it.
         size_S = before_S.abs()
-        is_usable_S = (
-            (_on_host(flat.grad_P[::stride]) != 0) & (size_S > 0) & (size_S < size_S.max())
-        )
+        grad_S = _on_host(flat.scattered_grad().gather(stride))
+        is_usable_S = (grad_S != 0) & (size_S > 0) & (size_S < size_S.max())
         precision = max(torch.finfo(param.dtype).eps for param in flat.params)
         length_S = (8 * precision * size_S).clamp(min=_SHIFT * self._update_size)
         shift_S = -before_S.sign() * length_S.minimum(size_S / 2) * is_usable_S
@@ -170,25 +177,27 @@ class MergeCheck:
         elif len(self._leaks) == _PROBES:
             self._is_over = True
             self.undoes_merges = not _is_fading(self._leaks)
-        if self.undoes_merges and self._loop.body.weighs_updates:
+        if self.undoes_merges and not self._is_autos and self._loop.body.weighs_updates:
             self._loop.cautions.warn(
                 f"can't keep the ranks' models together, because {self.cause}, and so undoes "
                 f"each average. Use {method_words('auto')} or {method_words('ssgd')}"
             )
 
 
+def _may_undo(loop: Loop) -> bool:
+    """Whether anything but an optimizer of torch runs in a step."""
+    hooks = [hook for table in step_hooks(loop.optimizer) for hook in table.values()]
+    modules = [str(getattr(hook, "__module__", "")) for hook in hooks]
+    return not (_is_torchs_own(loop) and all(name.startswith("thinwire.") for name in modules))
+
+
 def _is_torchs_own(loop: Loop) -> bool:
-    """Whether nothing but an optimizer of torch runs in a step. Those add to the weights that they
-    find, and the probes would cost `auto` two exchanges of all gradients."""
+    """Those add to the weights that they find."""
     optimizer = loop.optimizer
-    hooks = [hook for table in step_hooks(optimizer) for hook in table.values()]
-    has_hook = any(
-        not str(getattr(hook, "__module__", "")).startswith("thinwire.") for hook in hooks
-    )
     step = loop.body.plain_step
     is_plain = getattr(step, "__func__", None) is type(optimizer).step
     is_plain = is_plain or getattr(step, STEP_SCHEDULED, False)
-    return type(optimizer).__module__.startswith("torch.optim.") and is_plain and not has_hook
+    return type(optimizer).__module__.startswith("torch.optim.") and is_plain
 
 
 def _is_fading(leaks: Sequence[_Leak]) -> bool:

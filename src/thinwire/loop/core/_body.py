@@ -23,6 +23,7 @@ from thinwire._base.advice import worded
 from thinwire._base.fibers import pause
 from thinwire._base.flat import Flat, Layer
 from thinwire._base.phases import Phases
+from thinwire._base.scattered import Scattered
 from thinwire._base.torch_internals import mark_stepped
 from thinwire.errors import NonFiniteError
 from thinwire.loop.base._optimizer import OptimizerPatch, state_tensors
@@ -208,6 +209,7 @@ class LoopBody:
         Raises:
             NonFiniteError: it is NaN or infinite somewhere. A world of one is spared the look, for
                 which an accelerator would be waited for: the loop sees it, as in plain training.
+                So is a method with loose gradients, which finds it in the update that it codes.
         """
         if before_layer is not None:
             for index in range(len(self.layers)):
@@ -221,7 +223,7 @@ class LoopBody:
             self._gradient_ready = False
         else:
             self._pause(State.COMPUTING)
-        bad = None if self.comm.size == 1 else self.flat.non_finite_layer()
+        bad = None if self.comm.size == 1 or self.flat.is_loose else self.flat.non_finite_layer()
         self.non_finite = None
         if bad is not None:
             self.non_finite = NonFiniteError(
@@ -251,7 +253,7 @@ class LoopBody:
             check_direction(direction, grad_P)
             grad_P.copy_(direction)
         # Momentum would turn a step along zero into a real one.
-        if (self._request is Request.FLUSH or self.flat.discarded) and not bool(grad_P.any()):
+        if (self._request is Request.FLUSH or self.flat.discarded) and not self._has_gradient():
             return
         for call in self.after_exchange:
             call()
@@ -263,6 +265,9 @@ class LoopBody:
         if self.overlap is not None and not self.overlap.may_apply():
             return
         self._step(lr_scale)
+
+    def _has_gradient(self) -> bool:
+        return any(bool(part.any()) for part in self.flat.scattered_grad().parts.values())
 
     def guess(self, direction: torch.Tensor) -> None:
         """See `Guessing`."""
@@ -291,6 +296,10 @@ class LoopBody:
         if "loss" in values and "accuracy" not in values:  # with one it is a test's
             loss = values["loss"]
             self._loss = loss.detach() if isinstance(loss, torch.Tensor) else loss
+
+    def scattered_gradient(self) -> Scattered:
+        """See `Script`."""
+        return self.flat.scattered_grad()
 
     def take_backward(self) -> Backward:
         """See `Script`."""

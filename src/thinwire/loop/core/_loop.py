@@ -81,6 +81,7 @@ from thinwire.loop.record._cost import ForwardCost
 from thinwire.loop.record._journal import Journal, Values
 from thinwire.loop.record._stats import Counts, Stats
 from thinwire.methods import Auto, Continuous, Method
+from thinwire.methods._stream import follows_settings
 from thinwire.methods.harm import Cautions
 from thinwire.runtime import MethodState, Runner
 from thinwire.runtime.frozen import note_origin
@@ -237,6 +238,7 @@ class Loop:
             self._overlap = Overlap(model, flat, comm, rules.accumulate, method.exact)
         self.body = LoopBody(model, flat, self._plan, comm, self._optimizer_patch, self._overlap)
         self.body.weighs_updates = takes_local_steps(method)
+        self._follow_gradients()
         self.runner = Runner(method, self.body)
         self.global_step = GlobalStep(lambda: self.runner, self.body, method.paced)
         self._first_batches = FirstBatchCheck(comm, method.traits.lockstep)
@@ -387,9 +389,16 @@ class Loop:
         self.body.after_exchange = self._in_lockstep if method.traits.lockstep else []
         self.body.weighs_updates = takes_local_steps(method)
         self.decisions.follow(method)
-        self.runner.switch(method)
+        self._follow_gradients()
+        if self.runner.paused and follows_settings(self.worker, method):
+            self.runner.switch(method, restarts=False)
+        else:
+            self.runner.switch(method)
         for call in self.after_switch:
             call()
+
+    def _follow_gradients(self) -> None:
+        self.flat.set_loose(isinstance(self.method, Continuous) and self.comm.size > 1)
 
     def keep(self, journal: Journal) -> None:
         """Write the training's steps and logged values to this journal from now on."""
@@ -502,7 +511,11 @@ class Loop:
         if self._overlap is not None:
             self._overlap.refuse_given("zero_grad() was called")
         follow_moves(self.flat)
-        self.flat.begin_step()
+        if self.flat.is_loose:
+            self._optimizer_patch.plain_zero_grad(set_to_none)
+            self.flat.settle()
+        else:
+            self.flat.begin_step()
         self._loss = None  # of a step that was skipped
         self.body.backward.clear()
         self.decisions.zeroed(set_to_none)
@@ -610,7 +623,8 @@ class Loop:
         """Take a step without a gradient, in place of one that the script has skipped. A step of
         the script may be under way, and keeps its gradients. Blocks."""
         flat, decisions = self.flat, self.decisions
-        grads, values = [param.grad for param in flat.params], flat.grad_P.to("cpu", copy=True)
+        grads = [param.grad for param in flat.params]
+        values = None if flat.is_loose else flat.grad_P.to("cpu", copy=True)
         flags = decisions.skipping, decisions.own_overflow, self._state
         decisions.stepped()
         self._state = None
@@ -623,7 +637,8 @@ class Loop:
             self._count_step()
         decisions.skipping, decisions.own_overflow, self._state = flags
         if len(grads) == len(flat.params):  # or layers were unfrozen
-            flat.grad_P.copy_(values)
+            if values is not None and not flat.is_loose:
+                flat.grad_P.copy_(values)
             for param, grad in zip(flat.params, grads, strict=True):
                 param.grad = grad
 

@@ -10,7 +10,7 @@ from typing import Any, Literal
 import torch
 
 from thinwire._base.advice import method_words, worded
-from thinwire._base.flat import Flat, digest, is_finite
+from thinwire._base.flat import Flat, digest
 from thinwire.errors import InputError, nearest
 from thinwire.loop.base._control import AbstractGather, Control, OwnGather
 from thinwire.methods import Method
@@ -207,7 +207,7 @@ class StepAgreement:
             flat.grad_P.mul_(self._factor)
             self._factor = 1.0
         flat.unused = self._layers_without_grad()
-        finite = not self._skip or is_finite(flat.grad_P)
+        finite = not self._skip or flat.non_finite_layer() is None
         if self._local:
             if not finite and not self.own_overflow:
                 self._count_skip()

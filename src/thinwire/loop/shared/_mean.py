@@ -78,6 +78,7 @@ class Weights:
         jumped_at: the step at which the rank last went on from loaded weights, or 0.
         is_jumping: whether the ranks have yet to agree on those.
         zeros: a checksum of the places of all zeros, if the script has just pruned; otherwise 0.
+        has_caught_up: whether what `find_bases` gives may stand for these weights.
     """
 
     params: dict[str, torch.Tensor]
@@ -89,6 +90,7 @@ class Weights:
     jumped_at: float = 0.0
     is_jumping: bool = False
     zeros: int = 0
+    has_caught_up: bool = False
 
     @functools.cached_property
     def digests(self) -> dict[str, str]:
@@ -161,9 +163,11 @@ def _find_mean(control: Control, own: Weights, last: Mean | None) -> Mean:
         return mean
     repeated = last is not None and last.sources == mean.sources
     report = [own.digests, repeated, digests_of(own.bases), own.find_bases is not None]
-    report.append([own.jumped_at, own.is_jumping, own.zeros])
+    report += [own.jumped_at, own.is_jumping, own.zeros], own.has_caught_up
     reports = control.share(report, "own tensors")
-    tables, unchanged, versions_of_bases, can_find_bases, edits = zip(*reports, strict=True)
+    tables, unchanged, versions_of_bases, can_find_bases, edits, caught_up = zip(
+        *reports, strict=True
+    )
     if last is not None and all(unchanged):
         return Mean(own, mean.sources, last.params, last.unlike, last.nbytes)
     differing = []
@@ -188,7 +192,9 @@ def _find_mean(control: Control, own: Weights, last: Mean | None) -> Mean:
     rounded = {name: own.params[name] for name in differing if name in common}
     if sum(x.numel() for x in rounded.values()) < _ROUNDED_FROM:
         rounded = {}
-    if rounded:
+    if all(caught_up):
+        mean.params |= {name: bases[name] for name in rounded}
+    elif rounded:
         _average_changes(control.comm, rounded, bases, mean)
     if whole := {name: own.params[name] for name in differing if name not in rounded}:
         mean_P = _copy_into_one(whole, mean.params).div_(control.comm.size)

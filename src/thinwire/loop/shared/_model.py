@@ -15,7 +15,7 @@ from thinwire.loop.base._equalize import digests_of
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.shared._mean import Mean, Weights
 from thinwire.methods import Method
-from thinwire.methods._stream import common_model_of, last_jump
+from thinwire.methods._stream import common_model_of, has_caught_up, last_jump
 from thinwire.wire.base import Comm
 
 _SMALL = 1 << 16
@@ -201,6 +201,7 @@ class SharedModel:
             jumped_at=max(step for step, _ in jumps),
             is_jumping=is_jumping,
             zeros=self._pruned_zeros() if edited else 0,
+            has_caught_up=is_streamed and all(has_caught_up(loop.worker) for loop in loops),
         )
 
     def _sample(self) -> torch.Tensor:

@@ -503,7 +503,7 @@ class Sharing:
         method, steps = self.loop.method, self.loop.steps
         if self.loop.comm.rank:
             return
-        if mean.params and "mean" not in self._said and self.state is not View.ENDED:
+        if mean.nbytes and "mean" not in self._said and self.state is not View.ENDED:
             self._said.add("mean")
             size = format_size(mean.nbytes)
             free = method.agrees_after_rounds and steps % method.period

@@ -21,10 +21,10 @@ class Clock:
         now: nanoseconds since the run began.
     """
 
-    __slots__ = ("_heap", "_serial", "now")
+    __slots__ = ("_before", "_heap", "_serial", "now")
 
     def __init__(self) -> None:
-        self.now = 0
+        self.now = self._before = 0
         self._heap: list[tuple[int, int, Callable[..., Any], tuple[Any, ...]]] = []
         self._serial = 0
 
@@ -37,8 +37,13 @@ class Clock:
         """Run events until none is left or one raises."""
         heap = self._heap
         while heap:
+            self._before = self.now
             self.now, _, action, args = heappop(heap)
             action(*args)
+
+    def take_back(self) -> None:
+        """The present event has nothing to do, and mustn't make the run longer."""
+        self.now = self._before
 
     def clear(self) -> None:
         """Forget every event that has not happened."""

@@ -582,6 +582,7 @@ class VirtualComm(Comm):
 
     def _expire(self, waiter: Waiter, deadline: float) -> None:
         if self.endpoint.waiters.get(waiter.tag) is not waiter:
+            self._world.clock.take_back()
             return
         del self.endpoint.waiters[waiter.tag]
         awaited = "anyone" if waiter.src == ANY else self._world.name(waiter.src)
