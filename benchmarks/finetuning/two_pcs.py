@@ -54,7 +54,7 @@ def alone(folder: Path, steps: int) -> float:
 
 
 def together(folder: Path, steps: int, scenario: str) -> tuple[float, float]:
-    """Seconds of the script on both hosts, and the gain of the closing line."""
+    """Seconds of the script on both hosts, and the summary's bound on the speed-up."""
     delay, slowdown, flags = SCENARIOS[scenario]
     with Lab(2, "100mbit", delay=delay) as lab, tempfile.TemporaryDirectory() as empty:
         first = lab.start_on(
@@ -73,7 +73,7 @@ def together(folder: Path, steps: int, scenario: str) -> tuple[float, float]:
         output = first.stdout.read()
         second.wait(60)
     print(*(line for line in output.splitlines() if "hosts trained" in line), file=sys.stderr)
-    return _number(r"seconds: (\S+)", output), _number(r"([\d.]+)× as long", output)
+    return _number(r"seconds: (\S+)", output), _number(r"speed-up is at most ([\d.]+)×", output)
 
 
 def _thinwire(core: int) -> list[str]:

@@ -425,6 +425,43 @@ def test_no_clock_counts_the_compiling_and_the_summary_has_the_records_figures(t
     assert "took another 27 h" in end.outcome
 
 
+HEAVY_OPTIMIZER = """
+from thinwire._base import clock
+from thinwire.methods import _stream
+real_clock, hours = clock.perf_counter_ns, []
+clock.perf_counter_ns = lambda: real_clock() + sum(hours) * 3600 * 10**9
+end_step = _stream.Stream.end_step
+_stream.Stream.end_step = lambda *args: hours.append(5) or end_step(*args)
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+optimizer.register_step_post_hook(lambda *_: hours.append(30))
+for step in range(12):
+    optimizer.zero_grad()
+    loss = model.train()(torch.randn(2, 4)).square().mean()
+    hours.append(2)
+    loss.backward()
+    optimizer.step()
+    if step == 5:
+        with torch.no_grad():
+            model.eval()(torch.randn(3, 4))
+        hours.append(20)
+"""
+
+
+@pytest.mark.parametrize(("method", "updates"), [("continuous", 12), ("ssgd", 11)])
+def test_the_time_alone_has_the_optimizer_once_and_none_of_thinwires_work(
+    tmp_path, method, updates
+):
+    """On DDP's buckets, the last step ends before its update."""
+    flags = "--method", method, "--parts", "equal", "--out", "out"
+    codes, output = ranks(tmp_path, HEAVY_OPTIMIZER, *flags, "t.py", hosts=True)
+    assert codes == [0, 0], output
+    end = read_record(tmp_path / "out").runs[0].end
+    assert end.time_alone / 3600 == pytest.approx(updates * 30 + 12 * 2 * 2 + 2 * 20, abs=0.5)
+    assert re.search(r"would take at most about [^.]* for the same samples, 4 in a", end.outcome)
+
+
 def test_a_quiet_run_keeps_the_scripts_own_method_and_prints_only_its_closing_line(tmp_path):
     script = "import thinwire as tw\ntrain(*tw.distribute(net, optimizer, method='localsgd'))"
     codes, output = ranks(

@@ -204,8 +204,8 @@ class End(msgspec.Struct, tag_field="kind", tag="end", kw_only=True):
     meanwhile, on average, and `stalest` at most. `nodes` names the workers of a run that they
     joined as it went, and replaces `Run.nodes`. `outcome` is the summary of a script's run:
     whether the other hosts helped. Its figures are `training_time`, from the first forward pass to
-    the last step, and `time_alone`, which the fastest host would take for the same samples. Each is
-    0 where the summary lacks it.
+    the last step, and `time_alone`, the most that the fastest host would take for the same steps.
+    Each is 0 where the summary lacks it.
 
     `joules` is per node, of a real run per host; empty where nothing measures or states power.
     `energy_source` says whether a real run's are "measured" or "estimated", `sensors` has the

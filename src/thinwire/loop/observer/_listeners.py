@@ -94,10 +94,11 @@ LOSS = (
 )
 GRADIENTS = (Listener.GRADIENTS,)  # clipping, unscaling, and a GradScaler's step
 # `optimizer.step()` of a model that a method trains goes to `Loop.on_step`, which has the order of
-# what follows. These two come from torch's own step, of any optimizer.
-BEFORE_UPDATE = (Listener.LAUNCHER, Listener.HOOKING, Listener.SERVED)
+# what follows. These two come from torch's own step, of any optimizer. RECORD times that step, and
+# so is next to it.
+BEFORE_UPDATE = (Listener.LAUNCHER, Listener.HOOKING, Listener.SERVED, Listener.RECORD)
 # A method that begins after a step comes last, so that it doesn't count that step.
-AFTER_UPDATE = (Listener.POSITION, Listener.UNEQUAL, Listener.HOOKING)
+AFTER_UPDATE = (Listener.RECORD, Listener.POSITION, Listener.UNEQUAL, Listener.HOOKING)
 SCALER_UPDATED = (Listener.GRADIENTS, Listener.POSITION)  # the former completes a skipped step
 
 # The other events.
@@ -115,7 +116,7 @@ COLLECTIVE = (
     Listener.GOING_ON,  # stands in for a lost rank in the script's own gather, and not that one
 )
 # For STOPPING, a file counts as saved when it has been written.
-WRITE = (Listener.STOPPING, Listener.UNEQUAL, Listener.FILES)
+WRITE = (Listener.STOPPING, Listener.UNEQUAL, Listener.FILES, Listener.RECORD)
 WRAPPING = (Listener.START, Listener.ONE_DISK, Listener.HOOKING, Listener.UNEQUAL)
 NEW_PARAMETERS = (Listener.OPTIMIZERS, Listener.UNEQUAL)
 END = (Listener.WAITS,)

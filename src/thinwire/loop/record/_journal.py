@@ -97,7 +97,7 @@ class Summary:
         verdict: The sentences that every host prints.
         details: Further ones for the report and the log.
         seconds: The time that the training has taken; 0 if unknown.
-        seconds_alone: The time that the fastest host would take for the same samples; 0 if unknown.
+        seconds_alone: The most that the fastest host would take for the same steps; 0 if unknown.
     """
 
     verdict: str = ""
@@ -231,6 +231,7 @@ class Reporting(Protocol):
     link_rate: float
 
     def count(self, samples: float) -> None: ...
+    def count_evaluation(self, samples: int) -> None: ...
     def aside(self) -> contextlib.AbstractContextManager[None]: ...
     def stepped(self, step: int) -> None: ...
     def see_loss(self, loss: float) -> None: ...
@@ -288,6 +289,8 @@ class Journal:
             under_way.append(num_samples([*forward.args, forward.kwargs]) if counts else 0)
             if counts:
                 self.add_samples(under_way[-1])
+            elif self._progress is not None and len(under_way) == 1:
+                self._progress.count_evaluation(num_samples([*forward.args, forward.kwargs]))
 
         def leave(*_: Any) -> None:
             del under_way[-1:]

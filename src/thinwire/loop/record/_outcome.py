@@ -1,7 +1,9 @@
 """What the ranks' counters say about a training: how far it is, and whether the hosts helped.
 
-The rate of a host alone is estimated from the run itself. It is the host's samples over the time in
-which it neither waited, exchanged nor coded. The first step is counted apart, because it warms up.
+The time of a host alone comes from the run itself (`_script_clock.py`). That host would take the
+same steps, each with all ranks' samples. Its first step, its optimizer's steps and its files count
+once, and the rest of its time grows with the samples. A part of that rest is the same for any
+batch, but a run can't tell how much. So the result is an upper bound.
 """
 
 from __future__ import annotations
@@ -18,9 +20,13 @@ from thinwire.report.words import join_words, percent_words, size_words, time_wo
 _HELPS = 1.05
 """A smaller gain is within the error of the estimate."""
 
+_SURELY_HELPS = 1.33
+"""If the bound is below this, there may be no speed-up. In the benchmarks, a batch of twice the
+size has made one host up to a third faster than a rank, for reasons that no counter shows."""
+
 _SHORT_STEP = 0.02
 """Seconds. thinwire's own Python takes about 2 ms of a step, which a lone host would save and the
-counters can't tell from the script's. With shorter steps, that would fake a speed-up."""
+counters can't tell from the script's. With shorter steps, the bound on the speed-up says little."""
 
 _HIDDEN = 0.5
 """The part of a step behind which DDP can hide its exchange, which is most of the backward pass."""
@@ -41,12 +47,15 @@ class Counters(msgspec.Struct, kw_only=True):
         setup: the seconds of thinwire's set-up, which `elapsed` leaves out.
         busy: those seconds in which it did what it would also do alone.
         first_samples, first_elapsed, first_setup, first_busy: the same for the first step.
+        updating, evaluating, writing: the busy seconds after the first step that went into the
+            optimizer's steps, into evaluations and into saving files.
+        eval_samples: those of these evaluations.
         sent: bytes, by the method and by torch's group on the wire.
         final: whether the rank's training has ended.
     """
 
     samples: float = 0.0
-    steps: int = 0
+    steps: float = 0.0
     elapsed: float = 0.0
     setup: float = 0.0
     busy: float = 0.0
@@ -54,6 +63,10 @@ class Counters(msgspec.Struct, kw_only=True):
     first_elapsed: float = 0.0
     first_setup: float = 0.0
     first_busy: float = 0.0
+    updating: float = 0.0
+    evaluating: float = 0.0
+    writing: float = 0.0
+    eval_samples: float = 0.0
     sent: int = 0
     final: bool = False
 
@@ -68,16 +81,36 @@ class Counters(msgspec.Struct, kw_only=True):
         apart, and one of them then waits for the other."""
         return Counters(
             samples=self.first_samples,
+            steps=1,
             elapsed=self.first_elapsed,
             setup=self.first_setup,
             busy=self.first_busy,
         )
 
     @property
+    def later_steps(self) -> float:
+        """The steps after the first one, which warms up."""
+        return self.steps - 1 if self.first_elapsed else self.steps
+
+    @property
     def rate_alone(self) -> float:
-        """Samples a second without the other ranks; 0 before the second step."""
-        seconds = self.busy - self.first_busy
+        """Samples a second, in the time that grows with the samples; 0 before the second step."""
+        seconds = self.busy - self.first_busy - self.updating - self.evaluating - self.writing
         return (self.samples - self.first_samples) / seconds if seconds > 0 else 0.0
+
+    def minus(self, earlier: Counters, factor: float = 1.0) -> Counters:
+        """The work since earlier counters, times a factor."""
+        return Counters(
+            samples=factor * (self.samples - earlier.samples),
+            steps=factor * (self.steps - earlier.steps),
+            elapsed=factor * (self.elapsed - earlier.elapsed),
+            setup=factor * (self.setup - earlier.setup),
+            busy=factor * (self.busy - earlier.busy),
+            updating=factor * (self.updating - earlier.updating),
+            evaluating=factor * (self.evaluating - earlier.evaluating),
+            writing=factor * (self.writing - earlier.writing),
+            eval_samples=factor * (self.eval_samples - earlier.eval_samples),
+        )
 
 
 @dataclass(frozen=True)
@@ -106,14 +139,44 @@ class Host:
     @property
     def step_time(self) -> float:
         """Seconds of a rank's mean step after its first, without waiting and exchanging."""
-        steps = sum(rank.steps - 1 for rank in self.ranks)
+        steps = sum(rank.later_steps for rank in self.ranks)
         return sum(rank.busy - rank.first_busy for rank in self.ranks) / max(steps, 1)
 
-    def seconds_alone(self, samples: float) -> float:
-        """Seconds in which it would train on so many samples by itself; infinite if unknown."""
+    def seconds_for_steps(self, samples: float, later_steps: float) -> float:
+        """The most that it would take for a first step and so many later ones, which together have
+        so many samples. Infinite if unknown."""
         rate = sum(rank.rate_alone for rank in self.ranks)
+        if not rate:
+            return math.inf
         rest = samples - sum(rank.first_samples for rank in self.ranks)
-        return max(rank.first_busy for rank in self.ranks) + rest / rate if rate else float("inf")
+        update = max(rank.updating / max(rank.later_steps, 1) for rank in self.ranks)
+        return max(rank.first_busy for rank in self.ranks) + rest / rate + later_steps * update
+
+    def seconds_alone(self, ranks: Sequence[Counters], samples: float, later_steps: float) -> float:
+        """The same with the evaluations and the files of all these ranks."""
+        seconds = self.seconds_for_steps(samples, later_steps) + max(x.writing for x in ranks)
+        # The ranks may divide an evaluation, or each repeat it. The former takes one host longer.
+        # A host that has left the evaluations to others is taken to be as fast as they are.
+        rate = sum(_eval_rates(self.ranks)) or min(_eval_rates(ranks), default=math.inf)
+        return seconds + sum(rank.eval_samples for rank in ranks) / rate
+
+
+def _eval_rates(ranks: Sequence[Counters]) -> list[float]:
+    return [x.eval_samples / x.evaluating for x in ranks if x.eval_samples and x.evaluating > 0]
+
+
+def _later_steps(ranks: Sequence[Counters], has_lost: bool = False) -> float:
+    """Those of the global batch. Where steps go by speed, each rank takes a number of its own."""
+    steps = [rank.later_steps for rank in ranks]
+    return max(steps) if has_lost else sum(steps) / len(steps)
+
+
+def _fastest(hosts: Sequence[Host], later_steps: float) -> tuple[Host, float]:
+    """The host that would do all hosts' work soonest, and the most seconds that it would take."""
+    ranks = [rank for host in hosts for rank in host.ranks]
+    samples = sum(rank.samples for rank in ranks)
+    times = [(host, host.seconds_alone(ranks, samples, later_steps)) for host in hosts]
+    return min(times, key=lambda pair: pair[1])
 
 
 def aligned(counters: Sequence[Counters], rank: int, history: Iterable[Counters]) -> list[Counters]:
@@ -132,17 +195,8 @@ def since(counters: Sequence[Counters], earlier: Sequence[Counters] = ()) -> lis
     pairs = list(zip(counters, earlier, strict=False))
     if not pairs or any(now.elapsed and not 0 < then.elapsed < now.elapsed for now, then in pairs):
         pairs = [(now, now.first_step) for now in counters]
-    return [
-        Counters(
-            samples=now.samples - then.samples,
-            elapsed=now.elapsed - then.elapsed,
-            setup=now.setup - then.setup,
-            busy=now.busy - then.busy,
-        )
-        if now.elapsed
-        else now  # that of a lost rank
-        for now, then in pairs
-    ]
+    # The counters of a lost rank are empty.
+    return [now.minus(then) if now.elapsed else now for now, then in pairs]
 
 
 def progress_line(
@@ -186,6 +240,26 @@ def progress_line(
     return text
 
 
+def slowdown_line(hosts: Sequence[Host], first_step: int, step: int) -> str:
+    """A line that says so if one host alone would have been sooner, and otherwise nothing.
+
+    Args:
+        hosts: The counters of all hosts for one stretch of time.
+        first_step: The steps that were done when that stretch began.
+        step: Those that are done now.
+    """
+    ranks = [rank for host in hosts for rank in host.ranks]
+    seconds = max(rank.elapsed for rank in ranks)
+    fastest, alone = _fastest(hosts, _later_steps(ranks))
+    if alone >= seconds:
+        return ""
+    others = join_words([host.name for host in hosts if host is not fastest])
+    return (
+        f"from step {first_step} to {step}, {others} did not help: that took {_duration(seconds)}, "
+        f"and {fastest.name} alone would have been sooner, with at most about {_duration(alone)}"
+    )
+
+
 def summarize(
     hosts: Sequence[Host],
     is_split: bool = False,
@@ -209,8 +283,8 @@ def summarize(
     details = f"{size_words(sum(rank.sent for rank in ranks))} were sent."
     if not (is_split or has_lost):
         details = f"{_shares_words(ranks)}{details}"
-    fastest = min(hosts, key=lambda host: host.seconds_alone(samples))
-    alone = fastest.seconds_alone(samples)
+    later_steps = _later_steps(ranks, has_lost)
+    fastest, alone = _fastest(hosts, later_steps)
     if seconds and not samples and any(rank.steps for rank in ranks):
         verdict = (
             f"The ranks trained for {_duration(seconds)}. The model's inputs hold no tensor that "
@@ -229,33 +303,57 @@ def summarize(
         own_samples = samples * len(fastest.ranks) / len(ranks)
         verdict = (
             f"{len(hosts)} hosts {trained}. The script fixes its steps, so they added samples and "
-            f"saved no time: {fastest.name} alone would take about "
-            f"{_duration(fastest.seconds_alone(own_samples))} for these steps, and "
-            f"{_duration(alone)} for all {_number(samples)} samples."
+            f"saved no time: {fastest.name} alone would take at most about "
+            f"{_duration(fastest.seconds_alone(ranks, own_samples, later_steps))} for these steps, "
+            f"and {_duration(alone)} with all {_number(samples)} samples."
         )
     else:
         verdict = f"{len(hosts)} hosts {trained}, and {fastest.name} alone would take "
-        fits = ", if the model fitted there" * is_split
+        if is_split:  # a stage's share of the work is itself an estimate, so this is no bound
+            verdict += f"roughly {_duration(alone)} for the same samples, if the model fitted there"
+        else:
+            batch = _number(samples / (later_steps + 1))
+            verdict += f"at most about {_duration(alone)} for the same samples, {batch} in a step"
         if fastest.step_time < _SHORT_STEP and gain >= _HELPS:
             verdict += (
-                f"at most about {_duration(alone)} for the same samples{fits}. Steps of "
-                f"{time_words(fastest.step_time)} are too short to tell the speed-up."
+                f". Steps of {time_words(fastest.step_time)} are too short to tell the speed-up."
             )
         else:
-            verdict += f"about {_duration(alone)} for the same samples, {gain:.2f}× as long{fits}."
+            verdict += f". The speed-up is {'roughly' if is_split else 'at most'} {gain:.2f}×."
+        if not is_split:
+            details += _small_batch_words(fastest, ranks, later_steps, alone)
+    others = join_words([host.name for host in hosts if host is not fastest])
+    if gain < _HELPS and not has_lost:
+        sooner = "sooner" if gain < 1 else "about as soon"
+        verdict += (
+            f" {others} did not help{' the speed' * is_split}: {fastest.name} would be done "
+            f"{sooner} alone, and lost {percent_words(fastest.waiting)} of its time to exchanges."
+        )
+    elif gain < _SURELY_HELPS and not (has_lost or is_split or same_samples is False):
+        verdict += f" {others} may not have helped, since large batches are often more efficient."
     if ddps_exchanges:
         # It lacks DDP's broadcasts of buffers, its further buckets, and the collectives' bytes.
         ddps = _seconds_of_ddp(ranks, ddps_exchanges) + scripts_waits
         verdict += f" DDP would take about {_duration(ddps)} or more on this link."
     if same_samples is None and gain >= _HELPS:
         details += " The hosts save time only if the script takes fewer steps than on one host."
-    if gain < _HELPS and not has_lost:
-        others = join_words([host.name for host in hosts if host is not fastest])
-        verdict += (
-            f" {others} did not help{' the speed' * is_split}: {fastest.name} waited "
-            f"{percent_words(fastest.waiting)} of the time."
-        )
     return Summary(verdict=verdict, details=details, seconds=seconds, seconds_alone=alone)
+
+
+def _small_batch_words(
+    host: Host, ranks: Sequence[Counters], later_steps: float, alone: float
+) -> str:
+    """A script that doesn't divide its batch among the ranks takes more steps on one host. This is
+    its time there, if that differs from the time `alone` for the same steps."""
+    samples = sum(rank.samples for rank in ranks)
+    steps = (later_steps + 1) * len(ranks) / len(host.ranks)
+    seconds = host.seconds_alone(ranks, samples, steps - 1)
+    if seconds < _HELPS * alone:
+        return ""
+    return (
+        f" With more steps of {_number(samples / steps)} samples, {host.name} alone would take at "
+        f"most about {_duration(seconds)}."
+    )
 
 
 def _seconds_of_ddp(ranks: Sequence[Counters], exchanges: float) -> float:
@@ -266,7 +364,8 @@ def _seconds_of_ddp(ranks: Sequence[Counters], exchanges: float) -> float:
     (20.0, 110.0)
     """
     share = sum(rank.samples for rank in ranks) / len(ranks)
-    computing = max(Host("", [rank]).seconds_alone(share) for rank in ranks if rank.rate_alone)
+    steps = _later_steps(ranks)
+    computing = max(Host("", [x]).seconds_for_steps(share, steps) for x in ranks if x.rate_alone)
     return max(computing, exchanges + (1 - _HIDDEN) * computing)
 
 

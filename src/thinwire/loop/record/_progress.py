@@ -10,9 +10,8 @@ from __future__ import annotations
 import contextlib
 import copy
 import math
-import os
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -21,7 +20,6 @@ import torch
 
 from thinwire._backend.connections import METER
 from thinwire._base import clock, live_line, log
-from thinwire._base.cores import has_own_cores, num_processors
 from thinwire._base.observing import explain, tell
 from thinwire._base.printing import printable
 from thinwire.loop.base._links import time_all_reduce
@@ -38,10 +36,12 @@ from thinwire.loop.record._outcome import (
     progress_line,
     setup_words,
     since,
+    slowdown_line,
     summarize,
     summarize_untimed,
 )
 from thinwire.loop.record._recording import host_name
+from thinwire.loop.record._script_clock import Activity, Contention, Scheduler, ScriptClock
 from thinwire.report.words import join_words
 from thinwire.runtime.control import packed, share, unpacked
 from thinwire.units import format_rate, format_time
@@ -59,6 +59,14 @@ _REDRAW = 0.5
 
 _RECENT = 8
 """A line has the shares over so many messages. Those since the start would hide a change."""
+
+_SETTLING_STEPS = 10
+"""In a rank's first steps `auto` measures, and the batches are still equal. They don't show whether
+the other hosts will help."""
+
+_STRETCH_STEPS, _STRETCH_SECONDS, _STRETCH_GROWTH = 4, 10.0, 1.5
+"""The least that is compared with one host during the training. Each stretch is so many times as
+long as the one before, or some pause of a long training would pass for a slow link."""
 
 _PROBE_BYTES = 4 << 20
 """The link's speed is extrapolated to an exchange of this size, from a quarter of it at most."""
@@ -108,16 +116,6 @@ class _Traffic:
         self._steps = range(self._steps.start if self._steps else step, step + 1)
 
 
-def _stolen_by_coding(training: Training) -> float:
-    """The seconds by which each second of coding in the background delays the steps."""
-    threads = torch.get_num_threads()
-    ranks = 1 if has_own_cores() else int(os.environ.get("LOCAL_WORLD_SIZE") or 1)
-    has_spare_core = num_processors() > threads * ranks
-    if has_spare_core or not all(param.is_cpu for param in training.params()):
-        return 0.0
-    return 1 / threads
-
-
 class Progress:
     """Counts this rank's work, and prints on the first rank of each host.
 
@@ -144,7 +142,7 @@ class Progress:
         self._earlier: deque[list[Counters]] = deque(maxlen=_RECENT)
         self._names: list[str] = []
         self._folder = ""
-        self._start: tuple[float, float] | None = None
+        self._start: float | None = None
         self._first_step: tuple[int, float] | None = None
         self._traffic = [_Traffic(training)]
         self._losses: list[float] = []
@@ -154,9 +152,15 @@ class Progress:
         self.link_rate = 0.0
         self._latency = 0.0
         self._num_collectives = 0  # of the script, since its first forward pass
-        self._stolen = _stolen_by_coding(training)
+        # An accelerator works on while this thread is delayed, or is in the optimizer's step.
+        self._is_on_cpu = all(param.is_cpu for param in training.params())
+        contention = Scheduler().read if self._is_on_cpu else Contention
+        self._script = ScriptClock(comm.now, self._exchanging, contention)
+        self._exchanged = 0.0  # by the end of the last step
+        self._stretch: tuple[int, list[Counters]] | None = None
+        self._stretch_seconds = _STRETCH_SECONDS
+        self._has_told_slowdown = False
         self._sent_before = 0
-        self._planning = 0.0
         self._print_at, self._send_at = _FIRST_LINE, 0.0
         self._pause = _NEXT_LINE
         self._draw_at = 0.0
@@ -181,6 +185,8 @@ class Progress:
         self._sent_before = self._sent()
         for event in observer.collective, observer.buffers:
             self._listening.callback(event.listen(Listener.RECORD, self._on_collective))
+        # Each stage of a split updates only its own layers.
+        self._script.watch(self._listening, updates=self._is_on_cpu and not self._is_split)
         summarizing.append(self)
         return [name for name, _ in by_rank]
 
@@ -212,20 +218,18 @@ class Progress:
         with self._comm.phase("wait"):
             return make_call(call)
 
-    def _clock(self) -> tuple[float, float]:
-        """The time, and the seconds so far that went into waiting, exchanging and planning."""
-        phases = [traffic.comm.meter.phases.seconds() for traffic in self._traffic]
-        lost = sum(seconds.get(name, 0.0) for seconds in phases for name in _EXCHANGING)
-        lost += self._stolen * sum(traffic.comm.meter.coded for traffic in self._traffic)
-        return self._comm.now(), lost + self._planning
+    @property
+    def _is_split(self) -> bool:
+        return self._training.method == "split"
 
-    @contextlib.contextmanager
-    def aside(self) -> Iterator[None]:
+    def _exchanging(self) -> float:
+        """The seconds so far that went into waiting, exchanging and coding."""
+        phases = [traffic.comm.meter.phases.so_far() for traffic in self._traffic]
+        return sum(spent[name] for spent in phases for name in _EXCHANGING) / 1e9
+
+    def aside(self) -> contextlib.AbstractContextManager[None]:
         """Within, this rank does nothing that it would also do alone."""
-        began, lost_before = self._clock()
-        yield
-        now, lost = self._clock()
-        self._planning += now - began - (lost - lost_before)
+        return self._script.doing(Activity.ASIDE)
 
     def _sent(self) -> int:
         return METER.sent + sum(traffic.sent for traffic in self._traffic)
@@ -233,35 +237,74 @@ class Progress:
     def count(self, samples: float) -> None:
         """A training forward pass of so many samples begins."""
         if self._start is None:
-            self._start = self._clock()
+            self._start = self._comm.now()
             self._setup_before = clock.setup_seconds()
         self._counters[self._comm.rank].samples += samples
+        self._script.train()
+
+    def count_evaluation(self, samples: int) -> None:
+        """Another kind of forward pass begins."""
+        self._script.evaluate(samples)
 
     def stepped(self, step: int) -> None:
         """An optimizer step has ended, and the training is at this step. Doesn't block."""
         if self._start is None:
             return
-        own, (now, lost) = self._counters[self._comm.rank], self._clock()
+        own = self._counters[self._comm.rank]
+        eval_samples = self._script.eval_samples
+        seconds = self._script.end_step()
+        self._exchanged = self._exchanging()
         own.steps += 1
-        own.elapsed = now - self._start[0]
+        own.elapsed = self._comm.now() - self._start
         own.setup = clock.setup_seconds() - self._setup_before
-        own.busy = own.elapsed - (lost - self._start[1])
+        own.busy += sum(seconds.values())
         if self._first_step is None:
             self._first_step = step, own.elapsed
             own.first_samples, own.first_busy = own.samples, own.busy
             own.first_elapsed, own.first_setup = own.elapsed, own.setup
+        else:
+            own.updating += seconds[Activity.UPDATING]
+            own.evaluating += seconds[Activity.EVALUATING]
+            own.writing += seconds[Activity.WRITING]
+            own.eval_samples += eval_samples
         self._traffic[0].stepped(step)
         if own.elapsed >= self._send_at:
             self._send_at = own.elapsed + _SEND
             self._send(own)
             self._receive(wait=False)
             self._earlier.append(self._aligned())
+            self._tell_of_slowdown(step)
         if step > self._first_step[0] and self._speaks:
             self._show(step, own.elapsed)
 
     @property
     def _speaks(self) -> bool:
         return self._leads_host and not current_launch().quiet
+
+    def _tell_of_slowdown(self, step: int) -> None:
+        """Say once that one host alone would be sooner, as soon as a stretch of steps shows it."""
+        if self._has_told_slowdown or not self._speaks or len(self._hosts) == 1:
+            return
+        if self._is_split or not self._training.timed or lost_ranks(self._comm):
+            return
+        counters = self._earlier[-1]
+        if self._stretch is None:
+            is_settled = sum(x.steps for x in counters) >= _SETTLING_STEPS * len(counters)
+            if is_settled and all(x.rate_alone for x in counters):
+                self._stretch = step, counters
+            return
+        first_step, earlier = self._stretch
+        pairs = list(zip(counters, earlier, strict=True))
+        seconds = min(now.elapsed - then.elapsed for now, then in pairs)
+        if seconds < self._stretch_seconds or step - first_step < _STRETCH_STEPS:
+            return
+        self._stretch = step, counters
+        self._stretch_seconds = _STRETCH_GROWTH * seconds
+        # The ranks send their counters at different moments, so their stretches differ in length.
+        work = [now.minus(then, seconds / (now.elapsed - then.elapsed)) for now, then in pairs]
+        if line := slowdown_line(self._by_host(work), first_step, step):
+            self._has_told_slowdown = True
+            tell(line)
 
     def _show(self, step: int, elapsed: float) -> None:
         is_due = elapsed >= self._print_at
@@ -342,9 +385,9 @@ class Progress:
         Blocks."""
         self.stop()
         own = self._counters[self._comm.rank]
-        if self._start is not None:
+        if self._first_step is not None:
             # The last exchange counts, but not what the script has done since its last step.
-            own.elapsed = own.busy + self._clock()[1] - self._start[1]
+            own.elapsed += self._exchanging() - self._exchanged
         own.final = True
         self._send(own)
         self._receive(wait=True)
@@ -362,7 +405,7 @@ class Progress:
     def _summarize(self) -> Summary:
         if not self._training.timed:
             return summarize_untimed(self._counters)
-        is_split = self._training.method == "split"
+        is_split = self._is_split
         same_samples = is_split or current_launch().same_samples()
         has_lost = bool(lost_ranks(self._comm))
         hosts = self._by_host(self._counters)
