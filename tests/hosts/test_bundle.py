@@ -522,7 +522,7 @@ def test_a_quantized_model_needs_bitsandbytes(project):
 
 
 def test_a_digest_is_kept_until_its_file_changes(project, monkeypatch):
-    monkeypatch.setattr(contents, "_COARSEST_TICK", -1)
+    monkeypatch.setattr(contents, "is_settled", lambda *_: True)
     file = project({"a": "1"}) / "a"
     first = contents.described("a", file)
     assert contents.described("a", file).digest is first.digest

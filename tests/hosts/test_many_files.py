@@ -3,12 +3,14 @@
 import builtins
 import io
 import os
+import time
 from collections import Counter
 from pathlib import Path
 
 import pytest
 
 from thinwire.errors import InputError
+from thinwire.hosts._files import bundle as bundles
 from thinwire.hosts._files import contents, selection
 from thinwire.hosts._files.bundle import make_bundle
 
@@ -54,7 +56,7 @@ def listed(project, way):
 
 @pytest.mark.parametrize("way", WAYS)
 def test_each_sample_is_read_once_and_its_folder_is_judged_once(project, monkeypatch, calls, way):
-    monkeypatch.setattr(contents, "_COARSEST_TICK", -1)
+    monkeypatch.setattr(contents, "is_settled", lambda *_: True)
     project({"index.csv": "\n".join(SAMPLES), **dict.fromkeys(SAMPLES, "")})
     calls.clear()
     for _ in range(2):
@@ -74,6 +76,29 @@ def test_too_many_are_refused_or_named_before_they_are_read(project, monkeypatch
         with pytest.raises(InputError, match="the limits are 599 files"):
             listed(project, way)
     assert calls["opened"] < 100
+
+
+@pytest.mark.parametrize("code", ["Clips('features')", "glob('features/*/*.pt')"])
+def test_few_samples_of_each_class_are_opened_to_tell_them_from_checkpoints(project, calls, code):
+    names = [f"features/{number % 3}/clip_{number}.pt" for number in range(300)]
+    project({"t.py": code, **dict.fromkeys(names, "")})
+    time.sleep(2 * contents._FINE_TICK)
+    calls.clear()
+    assert len(make_bundle(["t.py"], for_ranks=True).files) == 301
+    assert calls["opened"] < 400
+
+
+@pytest.mark.parametrize("name", ["d/a/1", "d/a/2", "d/b/1", "new", "c.yaml", "d/a/login.yaml"])
+def test_a_long_list_is_current_until_a_file_changes_or_appears(project, monkeypatch, name):
+    folder = project({"t.py": "", "d/a/1": "", "d/a/login.yaml": "password: made-up"})
+    project({"c.yaml": f"data: {folder}/d"})
+    time.sleep(2 * contents._FINE_TICK)
+    assert not make_bundle(["t.py", "c.yaml"]).is_current()  # a short one is made anew
+    monkeypatch.setattr(bundles, "_LONG_LIST", 3)
+    bundle = make_bundle(["t.py", "c.yaml"])
+    assert bundle.is_current()
+    project({name: "changed"})
+    assert not bundle.is_current()
 
 
 def test_samples_are_sent_whatever_their_names_are(project):

@@ -527,6 +527,12 @@ def test_an_output_folder_outside_the_project_is_found_only_if_the_command_names
             Path("elsewhere/up1/near/model.pt").read_text()
 
 
+def test_the_files_of_a_pattern_outside_the_project_are_not_put_into_the_ranks_variable(run):
+    write(run.first.parent, {f"far/{number}.txt": "" for number in range(3)})
+    bundle = make_bundle(["t.py"], ["../far/*.txt"], for_ranks=True)
+    assert (len(bundle.files), bundle.places) == (4, [])
+
+
 def test_an_earlier_runs_copy_of_a_checkpoint_is_compared(run):
     write(run.first, {"last.ckpt": "step 8"})
     run.start(own={"last.ckpt": "step 4"}, trains=False)

@@ -348,7 +348,7 @@ class _Joiners:
         while True:
             channels = [channel for channel in self.channels() if self._stays(channel)]
             if not (missing := self._request.hosts - 1 - len(channels)):
-                bundle = self._current()
+                bundle = self.bundle if self.bundle.is_current() else self._current()
                 outdated = [channel for channel in channels if self._lacks(channel, bundle)]
                 for channel in outdated:
                     self._stays(channel, bundle)

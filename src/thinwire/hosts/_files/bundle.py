@@ -9,6 +9,7 @@ import json
 import os
 import re
 import sys
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -16,12 +17,18 @@ from pathlib import Path
 from thinwire._base.collecting import long_lived
 from thinwire._base.observing import tell
 from thinwire._base.printing import printable
-from thinwire._base.secrets import holds_secret, is_secret_argument, suggests_secret, text_of
+from thinwire._base.secrets import (
+    holds_secret,
+    is_searched,
+    is_secret_argument,
+    suggests_secret,
+    text_of,
+)
 from thinwire._base.system.shell import command_line
 from thinwire.errors import InputError
 from thinwire.hosts._files.checkpoints import holds, is_checkpoint, is_weights
 from thinwire.hosts._files.companions import OPENED_UNSEEN, SAMPLE, with_companions
-from thinwire.hosts._files.contents import described
+from thinwire.hosts._files.contents import described, is_settled
 from thinwire.hosts._files.imports import Imports, is_importable_from
 from thinwire.hosts._files.interfaces import trains_itself
 from thinwire.hosts._files.leftovers import ESCAPES
@@ -42,6 +49,7 @@ from thinwire.hosts._files.settings_files import is_settings, rewritten
 from thinwire.hosts._files.tables import Tables
 from thinwire.hosts._files.uses import Uses
 from thinwire.hosts._messages import File, Package
+from thinwire.run._unedited._requests import signature
 from thinwire.run.program import Program
 from thinwire.units import format_size
 
@@ -81,6 +89,9 @@ _JOINS = re.compile(r"[#:@=;|+?\[\]]+")
 _MAX_PARTS = 12
 """What joins a path to more, as in a.json#400 or train=a.json, and a value's most parts."""
 
+_LONG_LIST = 5000
+"""Files whose listing takes a noticeable time."""
+
 _MAX_MET_SETTINGS = 1 << 18
 """Bytes of all settings files together that are read although no argument names them."""
 
@@ -107,6 +118,8 @@ class Bundle:
         is_early: whether the program may still read further files before it trains.
         may_grow: whether an early bundle's code, tables or settings name further files.
         trains_itself: whether the user's code trains, and is no GUI and starts no other program.
+        signatures: For `is_current`, those of the files' folders, and of the files that are left
+            out or sent with other content.
     """
 
     command: list[str]
@@ -126,6 +139,7 @@ class Bundle:
     is_early: bool = False
     may_grow: bool = False
     trains_itself: bool = False
+    signatures: dict[Path, tuple[int, ...]] = field(default_factory=dict, compare=False)
 
     @property
     def top(self) -> Path:
@@ -139,6 +153,14 @@ class Bundle:
             return list(map(described, (x.name for x in self.files), self.sources)) == self.files
         except OSError:
             return False
+
+    def is_current(self) -> bool:
+        """Whether the list is a long one, and neither its files nor their folders have changed.
+
+        A short list is better made anew, which also finds a new file in any other folder.
+        """
+        is_complete = all(signature(path) == old for path, old in self.signatures.items())
+        return bool(self.signatures) and is_complete and self.is_intact()
 
 
 def make_bundle(
@@ -241,6 +263,7 @@ class _Collector:
         written: Sequence[Path],
     ) -> Bundle:
         selection = self._selection
+        began = time.time()
         if out is not None:
             selection.add_output(selection.absolute(out))
         self._asked = {path: f"--send {text}" for text in send for path in self._demanded(text)}
@@ -294,12 +317,32 @@ class _Collector:
             working_folder=self._working_folder(),
             unsent=remarks.unsent,
             outside=remarks.outside,
-            places=[*self._asked, *self._places],
+            places=[*filter(self._is_place, self._asked), *self._places],
             is_early=self._is_early,
             may_grow=self._is_early
             and may_read_more(selection, self._tables, [*named, *self._doubtful]),
             trains_itself=trains_here,
+            signatures=self._signatures(began) if len(names) >= _LONG_LIST else {},
         )
+
+    def _is_place(self, asked: Path) -> bool:
+        """The ranks get the places outside the project in a variable, which has no room for all
+        files of a pattern."""
+        selection = self._selection
+        return selection.holds(asked) or asked in selection.released or selection.is_folder(asked)
+
+    def _signatures(self, began: float) -> dict[Path, tuple[int, ...]]:
+        """Empty if one of the paths may have changed since the listing began."""
+        selection = self._selection
+        inner = {str(file).rpartition(os.sep)[0] for file in selection.files.values()}
+        above = {parent for folder in inner for parent in Path(folder).parents}
+        folders = [self._root, *map(Path, inner), *filter(selection.holds, above)]
+        files = filter(os.path.isfile, [*self._rewritten, *selection.left_out])
+        signatures = {path: signature(path) for path in [*folders, *files]}
+        with contextlib.suppress(OSError):
+            if all(is_settled(path.stat(), began) for path in signatures):
+                return signatures
+        return {}
 
     def _remarks(self, named: Sequence[Path], written: set[Path]) -> Remarks:
         """The program's own output is no file that a joiner could miss."""
@@ -786,7 +829,8 @@ def _unless_large(candidates: Iterable[Candidate]) -> Iterator[Candidate]:
 
 
 def _readable(candidate: Candidate) -> Candidate:
-    if not os.access(candidate.path, os.R_OK):
+    is_opened = is_searched(candidate.name, candidate.status.st_size)  # by `Selection.take`
+    if not is_opened and not os.access(candidate.path, os.R_OK):
         raise InputError(f"{candidate.path} can't be read")
     return candidate
 

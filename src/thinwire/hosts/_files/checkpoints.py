@@ -16,13 +16,18 @@ _MAX_ENTRIES = 2000
 
 _NUMBERED = re.compile(r"(.*(checkpoint|ckpt|epoch|step|iter|version).*)?\d.*", re.I)
 
-_MAX_FILES = 20
-"""Files that are looked at in a folder which may be one checkpoint."""
+_MAX_OPENED = 20
+_PROBES = 5
+"""Of more than so many files of weights in a folder, about so many are opened."""
 
 MAX_CHECKPOINTS = 500
 """More files in one folder are samples, whatever their names are."""
 
-_KEY_OF_STATE = re.compile(rb"param_groups|state_dict|[.\0\"](weight|bias)")
+_KEYS_OF_STATE = (
+    b"param_groups",
+    b"state_dict",
+    *(start + key for start in (b".", b"\0", b'"') for key in (b"weight", b"bias")),
+)
 _HEAD = 4096
 """The formats of torch and safetensors begin with their keys."""
 
@@ -41,7 +46,7 @@ def is_checkpoint(path: Path) -> bool:
         if any(re.match(r"(optimizer|trainer_state|random_states)\b", name) for name in names):
             return any(map(WEIGHTS.search, names))
         is_numbered = _NUMBERED.fullmatch(path.name) is not None
-        return is_numbered and any(_is_state(path / name) for name in names[:_MAX_FILES])
+        return is_numbered and any(_is_state(path / name) for name in _probes(names))
     if not _is_state(path):
         return False
     # The shards of a pretrained model belong together, and libraries open them in native code.
@@ -51,11 +56,15 @@ def is_checkpoint(path: Path) -> bool:
 def checkpoints_among(folder: Path, names: Iterable[str]) -> set[str]:
     """Those of a folder's files that seem to be checkpoints. Of many samples, few are opened."""
     weights = list(filter(WEIGHTS.search, names))
-    if len(weights) > MAX_CHECKPOINTS:
-        probes = weights[:: len(weights) // _MAX_FILES]
-        if not any(_is_state(folder / name) for name in probes):
-            weights = list(filter(CHECKPOINT_NAME.search, weights))
+    if not any(_is_state(folder / name) for name in _probes(weights)):
+        weights = list(filter(CHECKPOINT_NAME.search, weights))
     return {name for name in weights if is_checkpoint(folder / name)}
+
+
+def _probes(names: list[str]) -> list[str]:
+    """All files of weights, or a few of many. A data set may have a thousand such folders."""
+    weights = list(filter(WEIGHTS.search, names))
+    return weights if len(weights) <= _MAX_OPENED else weights[:: len(weights) // _PROBES]
 
 
 def _is_state(file: Path) -> bool:
@@ -64,7 +73,8 @@ def _is_state(file: Path) -> bool:
     if CHECKPOINT_NAME.search(file.name) or file.suffix == ".ckpt":
         return True
     with contextlib.suppress(OSError), file.open("rb") as stream:
-        return _KEY_OF_STATE.search(stream.read(_HEAD)) is not None
+        head = stream.read(_HEAD)
+        return any(key in head for key in _KEYS_OF_STATE)
     return False
 
 

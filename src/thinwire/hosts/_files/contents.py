@@ -13,7 +13,8 @@ from thinwire._base.secrets import is_key_file, is_searched
 from thinwire.hosts._messages import File
 
 _COARSEST_TICK = 2.0
-"""Seconds between two times that FAT can store."""
+_FINE_TICK = 0.1
+"""Seconds between two times that FAT can store, and a bound for systems that store fractions."""
 
 _REMEMBERED = 1_000_000
 """Files. That is more than a run may send."""
@@ -29,10 +30,15 @@ class Content(NamedTuple):
 
 def content_of(file: Path, status: os.stat_result) -> Content:
     """Read a file, unless it has had this status at an earlier call."""
-    # A second change within one tick of the file system's clock would leave these times equal.
-    is_settled = time.time() - max(status.st_mtime, status.st_ctime) > _COARSEST_TICK
-    read = _read if is_settled else _read.__wrapped__
+    read = _read if is_settled(status, time.time()) else _read.__wrapped__
     return read(str(file), status.st_size, status.st_ino, status.st_mtime_ns, status.st_ctime_ns)
+
+
+def is_settled(status: os.stat_result, moment: float) -> bool:
+    """Whether a change after this moment would show in the status. A second change within one tick
+    of the file system's clock leaves the times equal."""
+    tick = _FINE_TICK if status.st_mtime_ns % 10**9 else _COARSEST_TICK
+    return moment - max(status.st_mtime, status.st_ctime) > tick
 
 
 def described(name: str, source: Path | bytes, status: os.stat_result | None = None) -> File:

@@ -248,7 +248,8 @@ class FirstHostsFolder(Folder):
     # See `Folder`.
 
     def _roots(self) -> tuple[list[str], str]:
-        outside = (x for x in self._offers.selection.asked if not x.is_relative_to(self.top))
+        selection = self._offers.selection
+        outside = (path for path in selection.asked if not selection.holds(path))
         return [str(self.top), *map(str, outside)], ""
 
     def _name_of(self, path: Path) -> str:

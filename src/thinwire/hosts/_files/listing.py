@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import posixpath
 import textwrap
 from collections.abc import Sequence
@@ -65,15 +66,19 @@ def _rows(files: Sequence[File], limit: int, is_by_kind: bool = False) -> list[t
         for members in sorted(alike.values(), key=len, reverse=True):
             groups += [[file for group in members for file in group]] if excess > 0 else members
             excess -= len(members) - 1
-    return sorted(_row(group, files) for group in groups)
+    names = sorted(file.name for file in files)
+    return sorted(_row(group, names) for group in groups)
 
 
-def _row(group: Sequence[File], files: Sequence[File]) -> tuple[str, str]:
+def _row(group: Sequence[File], names: list[str]) -> tuple[str, str]:
+    """`names` are those of all files, in order."""
     if len(group) == 1:
         return printable(group[0].name, lines=False), format_size(group[0].size)
     common = posixpath.commonprefix([file.name for file in group])
     name = common[: common.rfind("/") + 1]
-    if not name or sum(file.name.startswith(name) for file in files) > len(group):
+    # "0" is the letter after "/", so all names in this folder lie between the two.
+    inside = bisect.bisect_left(names, f"{name[:-1]}0") - bisect.bisect_left(names, name)
+    if not name or inside > len(group):
         endings = {_ending(file.name) for file in group}
         name += "**/*" if any("/" in file.name[len(name) :] for file in group) else "*"
         name += endings.pop() if len(endings) == 1 else ""

@@ -127,7 +127,8 @@ class Offers:
 
     def is_inside(self, path: Path) -> bool:
         """Whether a path lies in the project, or in a place that the command names."""
-        return any(map(path.is_relative_to, [self.selection.top, *self.selection.asked]))
+        selection = self.selection
+        return selection.holds(path) or not selection.asked.isdisjoint([path, *path.parents])
 
     def why_not(self, path: Path) -> str:
         """Why a path stays here whatever the evidence; empty if it may go."""
@@ -148,9 +149,8 @@ class Offers:
         selection = self.selection
         real = Path(os.path.realpath(path.parent), path.name)
         # An output folder that the command names may be a link to a second disk.
-        named = [
-            Path(os.path.realpath(x)) for x in selection.asked if x.is_relative_to(selection.top)
-        ]
+        above = filter(selection.holds, selection.asked.intersection([path, *path.parents]))
+        named = [Path(os.path.realpath(place)) for place in above]
         is_inside = any(map(real.is_relative_to, [selection.top, *named]))
         if not is_inside or not path.is_relative_to(selection.top) or OF_ONE_HOST.search(str(real)):
             return False

@@ -308,12 +308,13 @@ def ask(question: str, name: str) -> None:
 def _create(path: str, content: bytes) -> bool:
     """Write a new file, which spares a renaming. False if that name is taken, even by a link."""
     try:
-        stream = open(path, "xb", buffering=SMALL)  # noqa: SIM115
+        stream = open(path, "xb", buffering=0)  # noqa: SIM115
     except FileExistsError:
         return False
     try:
         with stream:
-            stream.write(content)
+            while content:
+                content = content[stream.write(content) :]
     except BaseException:  # a full disk, or Ctrl-C
         os.unlink(path)
         raise

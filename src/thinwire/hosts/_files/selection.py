@@ -52,6 +52,7 @@ class Candidate(NamedTuple):
     name: str
     path: Path
     status: os.stat_result
+    may_be_link: bool = True
 
 
 class Selection:
@@ -231,7 +232,7 @@ class Selection:
             elif status is None and path.is_dir():
                 yield from self._walk(path, self._bounds(path), ())
             else:
-                yield Candidate(self.name_of(path), path, status or path.stat())
+                yield Candidate(self.name_of(path), path, status or path.stat(), not status)
 
     def take(self, candidates: Iterable[Candidate]) -> None:
         """Take those that hold no secret, or after an error none. All are counted first.
@@ -250,8 +251,8 @@ class Selection:
                 raise _too_much(candidate.path)
         if len(new) > _SLOW_FILES:
             _tell_once(f"reading {len(new):,} files, {format_size(size - self.size)}")
-        keys = {name for name, path, status in new.values() if self._is_key(path, status)}
-        for name, path, status in new.values():
+        keys = {x.name for x in new.values() if self._is_key(x.path, x.status, x.may_be_link)}
+        for name, path, status, _ in new.values():
             if name in keys:
                 self.left_out[path] = _KEY
             else:
@@ -282,7 +283,7 @@ class Selection:
         return _KEY if self.is_secret(path) else ""
 
     def _examine(self, path: Path, bounds: _Bounds | None) -> tuple[str, os.stat_result | None]:
-        """What speaks against a path's place, and the status of an ordinary file.
+        """What speaks against a path's place, and the status of an ordinary file that is no link.
 
         A full check of each file would take a minute for a large data set. So one verdict serves
         all ordinary files that agree in what it depends on.
@@ -299,7 +300,7 @@ class Selection:
         case = (folder, target, bounds, path in self.asked, is_wanted)
         if (verdict := self._verdicts.get(case)) is None:
             verdict = self._verdicts[case] = self._why_not_here(path, bounds)
-        return verdict, status
+        return verdict, None if target else status
 
     def _ordinary(self, path: Path) -> tuple[os.stat_result | None, str]:
         """The status of a file whose name speaks for nothing, and the folder that it links into."""
@@ -363,10 +364,10 @@ class Selection:
         is_marked = any(os.path.exists(folder / mark) for mark in ("pyvenv.cfg", "conda-meta"))
         return is_marked or folder.name == "site-packages" or self._is_environment(folder.parent)
 
-    def _is_key(self, file: Path, status: os.stat_result) -> bool:
+    def _is_key(self, file: Path, status: os.stat_result, may_be_link: bool = True) -> bool:
         if file in self.released:
             return False
-        is_link = os.path.islink(file)
+        is_link = may_be_link and os.path.islink(file)
         is_program = file in self.program
         if self._is_brief and not (is_link or is_program) and is_searched(file, status.st_size):
             return content_of(file, status).is_key
@@ -391,13 +392,13 @@ class Selection:
             if entry.name in _GENERATED or entry.name in checkpoints:
                 continue
             path = folder / entry.name
-            status = os.lstat(path)
+            status = os.lstat(entry)
             # What is plain may go wherever its folder may. Windows' junctions are links too.
             is_plain = self._is_plain(entry.name, status) and not getattr(
                 status, "st_reparse_tag", 0
             )
             if is_plain and stat.S_ISREG(status.st_mode):
-                yield Candidate(prefix + entry.name, path, status)
+                yield Candidate(prefix + entry.name, path, status, may_be_link=False)
                 continue
             is_open = (
                 is_plain
