@@ -19,7 +19,7 @@ import pytest
 
 from thinwire._base import clock
 from thinwire.hosts._files import folder as launchers
-from thinwire.hosts._files import hub
+from thinwire.hosts._files import hub, sending
 from thinwire.hosts._files.bundle import make_bundle
 from thinwire.hosts._files.leftovers import leftovers_in, removed_here
 from thinwire.hosts._files.on_demand import Offers
@@ -330,6 +330,56 @@ def test_a_lost_joiners_file_is_named_and_its_older_version_is_never_read(run):
     (aside,) = run.end(0)
     assert (run.first / aside).read_text() == "of the last run"
     assert f"out/more1.txt, out/part1.txt. b has its version in {run.joiner}" in run.lines[0]
+
+
+@pytest.mark.parametrize("trains", [False, True])
+def test_a_joiners_result_in_a_named_folder_outside_the_project_is_named(run, trains):
+    far = run.start("--output_dir", str(run.first.parent / "far"), trains=trains).command[-1]
+    with run(1):
+        write(far, {"part1.txt": "1"})
+    run.barrier()
+    run.finish()
+    run.end()
+    where = f"b has its version in {run.joiner}"
+    assert run.lines == [f"this machine lacks the current {far}/part1.txt. {where}"]
+
+
+def test_what_a_joiner_writes_to_a_fixed_path_outside_the_project_is_named(run, monkeypatch):
+    far = run.first.parent / "far"
+    run.start(trains=False)
+    with run(1):
+        write(far, {"prepared.bin": ""})
+        time.sleep(0.02)
+    run.train()
+    with run(1):
+        write(far, dict.fromkeys(["a.txt", "tmp", "common/d.txt", ".hub/e"], "1"))
+        os.rename(far / "tmp", far / "b.txt")
+        np.save(far / "c.npy", 1)
+        Path(os.devnull).write_text("")
+    results = run.folders[1]._results_outside()
+    monkeypatch.setattr(run.folders[1], "_results_outside", lambda: results)
+    for path in far.glob("*.*"):  # the first host has other files there, apart from a common disk
+        os.utime(path, (1, 1))
+    run.finish()
+    run.end()
+    paths = ", ".join(str(far / name) for name in ("a.txt", "b.txt", "c.npy"))
+    assert run.lines == [f"b has written outside the working folder, so only b has {paths}"]
+
+
+@pytest.mark.parametrize("limit", [0, 100])
+def test_the_first_hosts_log_names_each_file_that_travels(run, monkeypatch, limit):
+    records = []
+    monkeypatch.setattr(sending, "_WORTH_A_LINE", limit)
+    monkeypatch.setattr(sending.log, "note", records.append)
+    run.start()
+    for rank in (0, 1):
+        with run(rank):
+            Path(f"{rank}f3a9c1e77b24d05f3a9c1e77.bin").write_text("1")
+    run.barrier()
+    run.on_all(text_of("0f3a9c1e77b24d05f3a9c1e77.bin"))
+    run.finish()
+    assert "sending 0f3a9c1e77b24d05f3a9c1e77.bin, 1 B, to c" in records
+    assert "received 1f3a9c1e77b24d05f3a9c1e77.bin, 1 B, from b" in records
 
 
 def test_a_file_for_which_the_disk_has_no_room_is_there_and_stops_its_reader(run, monkeypatch):

@@ -172,6 +172,7 @@ class Folder:
         self._places_in_queue: dict[str, int] = {}
         self._marked_elsewhere: set[str] = set()
         self._open: set[str] = set()
+        self._written_outside: set[str] = set()
         self._lent: dict[str, tuple[int, ...]] = {}
         self._contested: dict[str, Change] = {}
         self._contesting: set[str] = set()
@@ -280,7 +281,9 @@ class Folder:
         sock.settimeout(None)
         if hmac.compare_digest(sock.recv(len(self._token)), self._token.encode()):
             self._listener.trust()
-            self._serve(sock, self.changed, self.closed, self.flush, self.show, self.use)
+            self._serve(
+                sock, self.changed, self.closed, self.outside, self.flush, self.show, self.use
+            )
 
     def _serve(self, sock: socket.socket, *methods: Callable[..., Any]) -> None:
         try:
@@ -325,6 +328,11 @@ class Folder:
         """A rank has closed a file without another change."""
         with self._lock:
             self._open.discard(self._name_of(Path(path)))
+
+    def outside(self, path: str) -> None:
+        """A joiner's rank has written to a path that no other host sees."""
+        with self._lock:
+            self._written_outside.add(path)
 
     def flush(self) -> None:
         """Wait until all hosts have heard of the changes so far."""
@@ -680,7 +688,8 @@ class Folder:
             if not is_same:
                 source.unlink(missing_ok=True)
         if not is_same:
-            log.said(f"received {name}, {format_size(size)}, from {self._names[change.host]}")
+            text = f"received {name}, {format_size(size)}, from {self._names[change.host]}"
+            log.note(printable(text, lines=False))
 
     def _download(self, change: Change, version: Version, part: Path) -> str:
         """Returns the digest of what has come."""

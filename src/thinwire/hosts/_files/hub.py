@@ -31,6 +31,7 @@ from thinwire.errors import RendezvousError
 from thinwire.hosts._files.folder import Change, Folder, Peer, is_plain_name
 from thinwire.hosts._files.listing import some
 from thinwire.hosts._files.on_demand import Offers
+from thinwire.hosts._files.selection import is_data
 from thinwire.run._unedited import _requests as requests
 from thinwire.run._unedited._mailbox import Mailbox
 from thinwire.run._unedited._requests import HELD, UnavailableError, Use
@@ -67,6 +68,8 @@ class FirstHostsFolder(Folder):
         self._is_open = threading.Event()
         self._offered: set[str] = set()
         self._in_vain: Counter[Path] = Counter()
+        self._unfetched: set[str] = set()
+        self._outside: dict[int, list[str]] = {}
 
     def open(self, mailbox: Mailbox, num_ranks: int) -> dict[str, str]:
         """See `Folder`."""
@@ -173,9 +176,17 @@ class FirstHostsFolder(Folder):
         changes = [change for offered in paths for change in self._way_to(offered)]
         return changes, offers.advice(), is_refused and any(requests.signature(path)[:1])
 
-    def done(self, host: int) -> None:
-        """A joiner's ranks have ended, so fetch their results before it may leave. Blocks."""
+    def done(self, host: int, outside: list[tuple[str, list[int]]]) -> None:
+        """A joiner's ranks have ended, so fetch their results before it may leave. Blocks.
+
+        Args:
+            host: The joiner.
+            outside: What they have written outside the project, each with its size and time.
+        """
+        # A network disk shows this host the very same file.
+        lacking = [path for path, own in outside if list(requests.signature(path)[:2]) != own]
         with self._lock:
+            self._outside[host] = lacking
             changes = [x for name in sorted(self._marked) if (x := self._latest[name]).host == host]
             # What each host has prepared before the training, this one has too.
             names = [x.name for x in changes if x.trains or not self._has_own(x.name)]
@@ -185,6 +196,7 @@ class FirstHostsFolder(Folder):
             try:
                 self._fetch(name)
             except UnavailableError as error:
+                self._unfetched.add(name)
                 log.said(str(error))
 
     def _hold(self, path: Path, use: Use) -> None:
@@ -237,11 +249,17 @@ class FirstHostsFolder(Folder):
         for text, changes in zip(texts, (marked, contested), strict=True):
             names = defaultdict(list)
             for change in changes:
-                if change.host and change.kind == "file" and change.trains:
+                is_result = change.trains or change.name in self._unfetched
+                if change.host and change.kind == "file" and is_result:
                     names[change.host].append(change.name)
             for host, own in names.items():
                 where = f"{self._names[host]} has its version in {self._folders[host]}"
                 self._note(f"{text.format(some(own))}. {where}")
+        for host, paths in self._outside.items():
+            if paths:
+                other = self._names[host]
+                where = f"only {other} has {some(paths)}"
+                self._note(f"{other} has written outside the working folder, so {where}")
         if any(path.exists() and not is_kept for path, is_kept in self._old_copies.values()):
             self._note(f"this machine's outdated versions are in {self._aside(is_kept=False)}")
 
@@ -408,8 +426,18 @@ class JoinersFolder(Folder):
                 self.changed(str(self._path_of(name)), change.interval, False, True, False)
         self.flush()
         with contextlib.suppress(OSError, UnavailableError):
-            self._first.ask("done", self._host)
+            self._first.ask("done", self._host, self._results_outside())
         self._disconnect()
+
+    def _results_outside(self) -> list[tuple[str, tuple[int, ...]]]:
+        """Without temporary files, and without the data that were prepared before the training."""
+        began = self._mailbox.started.time() or 0.0
+        results = []
+        for path in sorted(self._written_outside):
+            with contextlib.suppress(OSError):
+                if os.stat(path).st_ctime >= began and is_data(Path(path)):
+                    results.append((path, requests.signature(path)[:2]))
+        return results
 
     def changed(
         self, path: str, interval: int, is_tree: bool, appends: bool, is_open: bool

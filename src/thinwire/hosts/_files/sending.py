@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from thinwire._base import log
-from thinwire._base.observing import explain
+from thinwire._base.observing import is_verbose
 from thinwire._base.printing import printable
 from thinwire._base.secrets import is_searched
 from thinwire._base.system.names import unstorable
@@ -47,10 +47,9 @@ def announcement(bundle: Bundle, who: str) -> list[str]:
 def tell_of_transfer(
     text: str, size: int, say: Callable[[str], None], is_terse: bool = True
 ) -> None:
-    """With `is_terse`, only a transfer that the user may have to wait for is printed."""
-    if is_terse and size < _WORTH_A_LINE:
-        explain(text)
-    else:
+    """Log it. With `is_terse`, only a transfer that the user may have to wait for is printed."""
+    log.note(text)  # `log.said` would hide a name that looks random
+    if not is_terse or size >= _WORTH_A_LINE or is_verbose():
         say(text)
 
 

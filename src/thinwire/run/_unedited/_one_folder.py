@@ -53,6 +53,9 @@ _NOT_THE_SCRIPT = ("thinwire.", "importlib", "pkgutil", "pkg_resources", "lineca
 _OF_CHECKPOINT = re.compile(r"checkpoint[-_]\d|-step-\d|\.ckpt\b")
 """A joiner may have an earlier run's copy of such a path, and nobody has compared that."""
 
+_NO_RESULT = re.compile(r"^/(dev|proc|sys)/|[/\\](\.|torchinductor|torch_extensions)")
+"""Outside the project, these paths are devices, or the caches of libraries."""
+
 _WAITING_TURNS = 15
 """Turns of the mailbox after which rank 0 waits for the others, and isn't just leaving a wait."""
 
@@ -96,6 +99,7 @@ class OneFolder:
         self._thread = threading.local()
         self._writers: dict[str, _Writer] = {}
         self._used: set[tuple[str, Use]] = set()
+        self._written_outside: set[str] = set()
         self._num_waiting = 0
         self._undo = contextlib.ExitStack()
 
@@ -240,12 +244,17 @@ class OneFolder:
         return _with_facts(status, *facts) if facts else status
 
     def _open(self, plain: Any, file: Any, mode: Any = "r", *args: Any, **kwargs: Any) -> Any:
-        if not isinstance(mode, str) or (place := self._place(file)) is None:
+        if not isinstance(mode, str):
+            return plain(file, mode, *args, **kwargs)
+        # `tempfile` passes a folder with an opener, which then calls `os.open`.
+        writes = ("r" not in mode or "+" in mode) and not kwargs.get("opener")
+        if (place := self._place(file)) is None:
+            if writes:
+                self._note_outside(file)
             return plain(file, mode, *args, **kwargs)
         self._before(place, "read" if "r" in mode else "overwrite" if "w" in mode else "append")
         stream = plain(place.given, mode, *args, **kwargs)
-        # `tempfile` passes a folder with an opener, which then calls `os.open`.
-        if ("r" not in mode or "+" in mode) and not kwargs.get("opener"):
+        if writes:
             self._opened(place.real, mode, stream)
         return stream
 
@@ -260,7 +269,10 @@ class OneFolder:
         return descriptor
 
     def _write_natively(self, position: int, plain: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if len(args) <= position or (place := self._place(args[position])) is None:
+        if len(args) <= position:
+            return plain(*args, **kwargs)
+        if (place := self._place(args[position])) is None:
+            self._note_outside(args[position])
             return plain(*args, **kwargs)
         self._before(place, "overwrite")
         writer = plain(*args[:position], place.given, *args[position + 1 :], **kwargs)
@@ -282,6 +294,8 @@ class OneFolder:
             self._before(source, "move")
         if target is not None:
             self._before(target, "overwrite")
+        else:
+            self._note_outside(dst)
         plain(source.given if source else src, target.given if target else dst, **options)
         if source and target and source.real in self._writers:
             self._writers[target.real] = self._writers.pop(source.real)
@@ -298,9 +312,7 @@ class OneFolder:
 
     def _place(self, path: Any, follows_link: bool = True, options: Any = None) -> _Place | None:
         """None for a path that only this host has."""
-        if getattr(self._thread, "is_inside", False) or not isinstance(
-            path, str | bytes | os.PathLike
-        ):
+        if not self._is_followed(path):
             return None
         if options and any(options[key] is not None for key in options if "dir_fd" in key):
             return None
@@ -323,6 +335,11 @@ class OneFolder:
                 if os.path.join(candidate, "").startswith(self._roots):
                     return _Place(path, candidate, absolute)
         return None
+
+    def _is_followed(self, path: Any) -> bool:
+        """False for a descriptor or a stream, and for this class's own calls."""
+        is_inside = getattr(self._thread, "is_inside", False)
+        return not is_inside and isinstance(path, str | bytes | os.PathLike)
 
     def _is_without_links(self, path: str) -> bool:
         """Whether it is a plain path in the project. `realpath` is too slow for each sample."""
@@ -403,6 +420,17 @@ class OneFolder:
             self._tell(path, appends="a" in mode)
         if stream is not None:  # no collective may follow, as in a worker
             weakref.finalize(stream, self._tell_of_writer, path).atexit = False
+
+    def _note_outside(self, path: Any) -> None:
+        """The script writes to a path that only this host has. The first host will name it."""
+        if not self._setup.first_top or not self._is_followed(path):
+            return
+        with contextlib.suppress(OSError):  # the working folder is gone
+            absolute = os.path.abspath(os.fsdecode(path))
+            is_own = _NO_RESULT.search(absolute) or requests.OF_ONE_HOST.search(absolute)
+            if not is_own and absolute not in self._written_outside and script_calls():
+                self._written_outside.add(absolute)
+                self._ask("outside", absolute)
 
     def _tell_of_writers(self, are_closed: bool = False) -> None:
         for path in list(self._writers):
