@@ -564,6 +564,23 @@ def test_a_checkpoint_comes_with_its_link_its_hidden_files_and_the_other_ranks_p
         assert Path("out/latest").resolve().name == "step-5"
 
 
+def test_no_line_calls_the_hidden_file_of_a_named_checkpoint_unsent_and_it_follows(run):
+    write(run.first / "base", {".metadata": "m", "__0_0.distcp": "", ".env": "A=1"})
+    write(run.first / "texts", {".notes": "", "a.txt": ""})
+    remarks = run.start("--load", "base", "texts", trains=False).remarks
+    assert remarks == ["not sent (hidden): base/.env, texts/.notes"]
+    assert run.on_all(text_of("base/.metadata")) == ["m"] * 3
+
+
+def test_a_cache_with_a_computed_name_comes_by_evidence_and_each_ranks_part_by_the_code(run):
+    code = "load(f'{args.out}/{args.corpus}.npy'); load(f'part{rank}.npy'); run('diary')"
+    write(run.first, {"t.py": code, "part1.npy": "", "out/books.npy": "1", "out/diary.npy": ""})
+    bundle = run.start("--corpus", "books", "--out", "out", trains=False)
+    assert [file.name for file in bundle.files] == ["part1.npy", "t.py"]
+    cache = Path("out/books.npy")
+    assert run.on_all(lambda: cache.exists() and cache.read_text()) == ["1"] * 3
+
+
 def test_an_output_folder_outside_the_project_is_found_only_if_the_command_names_it(run):
     write(run.first.parent, {"far/out/step-5/model.pt": "five", "near/model.pt": "other"})
     write(run.first.parent, {"far/out/step-5/.metadata": "hidden"})

@@ -26,7 +26,7 @@ from thinwire._base.secrets import (
 )
 from thinwire._base.system.shell import command_line
 from thinwire.errors import InputError
-from thinwire.hosts._files.checkpoints import holds, is_checkpoint, is_weights
+from thinwire.hosts._files.checkpoints import holds, holds_checkpoint, is_checkpoint, is_weights
 from thinwire.hosts._files.companions import OPENED_UNSEEN, SAMPLE, with_companions
 from thinwire.hosts._files.contents import described, is_settled
 from thinwire.hosts._files.imports import Imports, is_importable_from
@@ -230,7 +230,7 @@ class _Collector:
         self._is_early = is_early
         self._for_ranks = for_ranks
         selection.leaves_checkpoints = for_ranks
-        self._keeps_weights = functools.cache(self._has_unsent_weights)
+        self._holds_checkpoint = functools.cache(holds_checkpoint)
         self._uses = Uses()
         self._places: list[Path] = []
         self._selection, self._root, self._with_files = selection, selection.root, with_files
@@ -352,8 +352,13 @@ class _Collector:
             named = self._unsent(named_in_code(inputs, self._selection))
             named = [path for path in named if not self._follows(path)]
             self._selection.deferred.update(filter(self._follows, self._selection.left_out))
-        elif imports.outputs and named:
-            inputs = [text for text in imports.texts if text not in imports.outputs]
+        elif named:
+            # Only the files with such a name are parsed again. A tool may have hundreds of others.
+            names = {path.name for path in named}
+            uses = imports.uses(
+                {file for text, file in imports.texts if os.path.basename(text) in names}
+            )
+            inputs = [(text, file) for text, file in imports.texts if not uses.is_output(text)]
             named = self._unsent(named_in_code(inputs, self._selection))
         if written:
             named = [path for path in named if written.isdisjoint([path, *path.parents])]
@@ -365,22 +370,21 @@ class _Collector:
 
     def _follows(self, path: Path) -> bool:
         """Whether a joiner gets it on demand."""
-        if path in self._selection.read:  # it was meant to go ahead, but there were too many
+        selection = self._selection
+        if path in selection.read:  # it was meant to go ahead, but there were too many
             return False
-        if not path.is_relative_to(self._selection.top) or self._selection.is_private(path):
+        # A checkpoint's hidden files go wherever its folder may.
+        is_hidden = path.name.startswith(".") and os.path.isfile(path) and not path.is_symlink()
+        if not selection.holds(path) or selection.is_private(path.parent if is_hidden else path):
             return False
         if os.path.isdir(path):
             return is_checkpoint(path) or (
                 is_output_folder(path) and bool(holds(path, is_checkpoint))
             )
-        if is_weights(path):
-            return True
-        # So do the files beside weights that are left out, such as a checkpoint's settings.
-        is_inner = self._root in path.parent.parents and path in self._selection.left_out
-        return is_inner and self._keeps_weights(path.parent)
-
-    def _has_unsent_weights(self, folder: Path) -> bool:
-        return any(is_weights(file) and self._selection.why_not(file) for file in folder.glob("*"))
+        is_inner = self._root in path.parent.parents and path in selection.left_out
+        if is_inner and self._holds_checkpoint(path.parent):
+            return not selection.is_secret(path)
+        return is_weights(path) and not is_hidden
 
     def check_asked(self, text: str) -> None:
         for path in self._demanded(text):
@@ -513,7 +517,7 @@ class _Collector:
     def _follow_imports_up(self) -> None:
         """If the program imports from above its working folder, a joiner gets that layout."""
         selection = self._selection
-        self._uses = self._imports.uses()
+        self._uses = self._imports.uses(self._imports.files)
         for folder in [*self._imports.added, *self._on_path]:
             modules = (x for x in self._imports.imported if not x.is_relative_to(self._root))
             if any(module.is_relative_to(folder) for module in modules):

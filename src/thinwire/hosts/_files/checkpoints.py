@@ -97,5 +97,10 @@ def holds(folder: Path, is_wanted: Callable[[Path], bool]) -> bool | None:
     return False
 
 
+def holds_checkpoint(folder: Path) -> bool:
+    """Whether all its files belong to checkpoints, as does one that names the newest."""
+    return bool(holds(folder, lambda file: folder in file.parents[:2] and is_weights(file)))
+
+
 def _names_in(folder: Path) -> list[str]:
     return next(os.walk(folder), ("", [], []))[2]

@@ -9,13 +9,12 @@ import itertools
 import os
 import sys
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from importlib.machinery import EXTENSION_SUFFIXES, PathFinder
 from pathlib import Path
 
 from thinwire.errors import InputError
-from thinwire.hosts._files.outputs import only_written
 from thinwire.hosts._files.uses import Uses, combined, uses_in
 from thinwire.run._notebook import read_notebook
 
@@ -32,7 +31,6 @@ class Imports:
         modules: all other top-level modules, each with whether it is imported in any case. An
             import inside a function, an `if` or a `try` may never happen.
         texts: the short strings in those files, each with its file.
-        outputs: Those of `texts` that only name what the program writes.
         names: the functions that those files call, and the keywords that they give.
         imported: the files that an import names. The others only lie in an imported package.
         settings: the folders of Hydra's `config_path`.
@@ -43,7 +41,6 @@ class Imports:
     files: dict[Path, bool] = field(default_factory=dict)
     modules: dict[str, bool] = field(default_factory=dict)
     texts: dict[tuple[str, Path], None] = field(default_factory=dict)
-    outputs: set[tuple[str, Path]] = field(default_factory=set)
     names: set[str] = field(default_factory=set)
     imported: set[Path] = field(default_factory=set)
     settings: list[Path] = field(default_factory=list)
@@ -64,9 +61,9 @@ class Imports:
             self.plain.difference_update(files)
         return bool(files)
 
-    def uses(self) -> Uses:
-        """What the files do with their strings."""
-        return combined(_cached_uses(file, _source_of(file)) for file in self.files)
+    def uses(self, files: Iterable[Path]) -> Uses:
+        """What these files do with their strings."""
+        return combined(_cached_uses(file, _source_of(file)) for file in files)
 
     def _follow(self, pending: list[tuple[Path, bool]], roots: Sequence[Path]) -> None:
         while pending:
@@ -91,7 +88,6 @@ class Imports:
                     self.modules[parts[0]] = known or (required and certain)
             self.names.update(source.names)
             self.texts.update(dict.fromkeys((text, file) for text in source.texts))
-            self.outputs.update((text, file) for text in source.outputs)
             if source.is_plain:
                 self.plain.add(file)
 
@@ -126,7 +122,6 @@ class _Source:
         self.imports = list(_imported(tree, nodes))
         values = (node.value for node in nodes if type(node) is ast.Constant)
         self.texts = list(dict.fromkeys(x for x in values if type(x) is str and 0 < len(x) < 256))
-        self.outputs = only_written(nodes)
         kinds = set(map(type, nodes))
         self.is_plain = bool(kinds & {ast.Assign, ast.AnnAssign}) and ast.FunctionDef not in kinds
         self.names: set[str] = set()

@@ -50,11 +50,11 @@ def inputs_named(
 ) -> tuple[list[Path], list[Path]]:
     """The files and the folders of the project that the ranks of `run` may read.
 
-    If one host had a cache and another not, each would take its own way without an error. A
-    pattern may match anything, so it counts only for the formats in which state is saved.
+    A joiner gets a file that rank 0 reads in any case. But each rank may fill its own number into a
+    name. Such a pattern may match anything, so it counts only for the formats of arrays and state.
     """
     texts = [(text, file) for text, file in imports.texts if uses.may_be_input(text)]
-    texts, guessed = _with_guesses(texts, imports, arguments)
+    texts += _folders_among(arguments)
     texts += _joined(texts, arguments, selection.root)
     # With --dataset books, the code may read data/books.
     words = [
@@ -68,6 +68,7 @@ def inputs_named(
     # One that knows no output folder, since the script may keep its progress there.
     anywhere = selection.without_outputs()
     paths = _inside(texts, anywhere)
+    guessed = [(x, file) for file in imports.files for x in _patterns(file) if x[:2] != "*."]
     guessed += [*texts, *((text, file) for text, file in imports.texts if "*" in text)]
     paths += [path for path in _inside(guessed, anywhere) if _STATE.fullmatch(path.name)]
     code = {folder for file in imports.files for folder in file.parents}
@@ -131,7 +132,14 @@ def _joined(texts: Sequence[_Text], arguments: Sequence[str], root: Path) -> lis
     return names
 
 
+def _folders_among(arguments: Sequence[str]) -> list[_Text]:
+    """An argument may give the folder, and the code the file's name."""
+    values = [word.rpartition("=")[2] for word in arguments]
+    return [(value, Path.cwd() / "arguments") for value in values if os.path.isdir(value)]
+
+
 def _texts(command: Sequence[str]) -> tuple[list[_Text], list[_Text]]:
+    """The strings as they are written, and the names that the code may make of them."""
     root = Path.cwd()
     imports = Imports()
     program = Program.of(command)
@@ -140,16 +148,8 @@ def _texts(command: Sequence[str]) -> tuple[list[_Text], list[_Text]]:
     for word in command:
         if word.endswith((".py", ".ipynb")) and os.path.isfile(script := root / word):
             imports.read(script, [script.parent, root])
-    return _with_guesses(list(imports.texts), imports, program.arguments)
-
-
-def _with_guesses(
-    texts: list[_Text], imports: Imports, arguments: Sequence[str]
-) -> tuple[list[_Text], list[_Text]]:
-    """The strings as they are written, and the names that the code may make of them."""
-    # An argument may give the folder, and the code the file's name.
-    values = [word.rpartition("=")[2] for word in arguments]
-    texts = [*texts, *((x, Path.cwd() / "arguments") for x in values if os.path.isdir(x))]
+    texts = [*imports.texts, *_folders_among(program.arguments)]
+    values = [word.rpartition("=")[2] for word in program.arguments]
     stems = [x for x in (*values, *(text for text, _ in texts)) if re.fullmatch(r"[\w-]{1,60}", x)]
     patterns = {pattern: file for file in imports.files for pattern in _patterns(file)}
     guessed: list[_Text] = []

@@ -19,7 +19,7 @@ from thinwire._base.printing import printable
 from thinwire._base.secrets import KEY_FOLDERS
 from thinwire._base.system.shell import command_line
 from thinwire.hosts._files.bundle import Bundle
-from thinwire.hosts._files.checkpoints import holds, is_weights
+from thinwire.hosts._files.checkpoints import holds, holds_checkpoint, is_weights
 from thinwire.hosts._files.listing import some
 from thinwire.hosts._files.remarks import place_to_send
 from thinwire.hosts._files.selection import Selection, is_output_folder
@@ -188,10 +188,7 @@ class Offers:
         return not self._is_sent(file)
 
     def _holds_checkpoint(self, folder: Path) -> bool:
-        """Whether all its files belong to checkpoints, as does one that names the newest."""
-        if self.selection.root.is_relative_to(folder):
-            return False
-        return bool(holds(folder, lambda file: folder in file.parents[:2] and is_weights(file)))
+        return not self.selection.root.is_relative_to(folder) and holds_checkpoint(folder)
 
     # The advice.
 

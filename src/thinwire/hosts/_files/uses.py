@@ -10,8 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import PurePath
 
-from thinwire.hosts._files.outputs import name_of, writes
-
+_WRITER = re.compile(r"save.*|.*_save|dump|to_(csv|json|parquet|pickle|excel)|imwrite|write_.*")
 _MAKES = re.compile(r"makedirs|mkdir|rmtree|basicConfig|\w*(Writer|Logger|FileHandler|Checkpoint)")
 _READS = re.compile(r".*(load|read|open|exists|is_?file|dir|glob|walk|data|folder|from_).*", re.I)
 _SHOWS = re.compile(r"print|info|debug|warn(ing)?|error|log|write|add_argument")
@@ -51,7 +50,11 @@ class Uses:
         # In Path(data).glob("*.txt"), the pattern says nothing about the files beside the script.
         if re.match(r"[^/\\]*[*?]", text) and text not in self.globs:
             return False
-        return text in self.values and (text in self.passed or text not in self.written)
+        return text in self.values and not self.is_output(text)
+
+    def is_output(self, text: str) -> bool:
+        """Whether the program only writes what this string names."""
+        return text in self.written and text not in self.passed
 
 
 def uses_in(nodes: Sequence[ast.AST]) -> Uses:
@@ -117,6 +120,21 @@ def _note_call(call: ast.Call, uses: Uses, no_values: set[ast.AST | None]) -> No
             uses.passed |= words
             if _READS.fullmatch(function):
                 uses.read |= words
+
+
+def writes(call: ast.Call) -> bool:
+    """Whether a call writes a file."""
+    function = name_of(call.func)
+    if function != "open":
+        return _WRITER.fullmatch(function) is not None
+    arguments = [*call.args, *(keyword.value for keyword in call.keywords)]
+    modes = [x.value for x in arguments if type(x) is ast.Constant and type(x.value) is str]
+    return any(re.fullmatch("[wax][bt]?", mode) for mode in modes)
+
+
+def name_of(expression: ast.AST) -> str:
+    """The last name in `out` or in `args.out`."""
+    return getattr(expression, "id", None) or getattr(expression, "attr", "")
 
 
 def _assignments(node: ast.AST) -> Iterator[tuple[str, ast.AST]]:
