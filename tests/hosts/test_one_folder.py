@@ -333,8 +333,22 @@ def test_a_lost_joiners_file_is_named_and_its_older_version_is_never_read(run):
 
 
 @pytest.mark.parametrize("trains", [False, True])
-def test_a_joiners_result_in_a_named_folder_outside_the_project_is_named(run, trains):
-    far = run.start("--output_dir", str(run.first.parent / "far"), trains=trains).command[-1]
+def test_a_joiners_result_reaches_an_output_folder_outside_the_project(run, trains):
+    here = run.first.parent / "far"
+    far = run.start("--output_dir", str(here), trains=trains).command[-1]
+    with run(1):
+        write(far, {"parts/1.txt": "1", "unread.txt": "2"})
+    run.barrier()
+    with run(0):
+        assert [path.read_text() for path in here.glob("parts/*")] == ["1"]
+    run.finish()
+    assert (run.end(0), run.lines, (here / "unread.txt").read_text()) == ([], [], "2")
+    assert os.listdir(run.first) == ["t.py"]
+
+
+@pytest.mark.parametrize("trains", [False, True])
+def test_a_joiners_result_in_another_named_folder_outside_the_project_is_named(run, trains):
+    far = run.start("--data", str(run.first.parent / "far"), trains=trains).command[-1]
     with run(1):
         write(far, {"part1.txt": "1"})
     run.barrier()
@@ -688,7 +702,7 @@ def test_a_joiner_writes_nothing_outside_the_project_and_reads_nothing_by_a_link
     write(home, {"far/out/keep.txt": "mine", "disk/keep.txt": "mine"})
     write(run.first, {"diary.txt": "private", "kaggle.json": "mine"})
     (run.first / "data").symlink_to(home / "disk")
-    far = run.start("--output_dir", "../far/out").command[-1]
+    far = run.start("--data", "../far/out").command[-1]
     with run(1):
         write(".", dict.fromkeys([f"{far}/keep.txt", "data/keep.txt", "kaggle.json"], "theirs"))
         write(".", {"data/new.txt": "theirs", ".ssh/config": "theirs"})

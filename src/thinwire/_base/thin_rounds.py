@@ -23,6 +23,9 @@ AVERAGE_BITS = 1.0
 MOST_ROUNDS = 4
 """Rounds that may be under way at once. With a longer latency, a round has several steps."""
 
+COMPILED_FROM = 1 << 14
+"""Weights from which the compiled kernels pay for their loading, since rounds are frequent."""
+
 _HIGHEST_DENSITY = 0.4
 """More signs would be those of small entries, which the common size distorts."""
 

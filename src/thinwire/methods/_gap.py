@@ -31,12 +31,12 @@ _DEAREST = 4.0
 """The price up to which it grows."""
 
 _AGAIN = 0.5
-"""The part of the limit that holds after a wait, since the training is then known to be delicate."""
+"""The part of the limit that holds after a wait, which has shown that the training is delicate."""
 
 _SOARING = 3.0
 """A gap that gets to so many times the limit before the ranks can act has doubled in a step or two.
 So fast a drift also outgrows what a round of signs takes back, and a try at the same rate would do
-lasting harm. That isn't so while the loss falls steeply, as in the first steps without a warm-up."""
+lasting harm. That isn't so while the loss falls steeply, as it does without a warm-up."""
 
 _RISE = 0.3
 """A loss that rises by this share of itself during a wait shows such a drift too."""

@@ -66,6 +66,7 @@ class Status(NamedTuple):
         is_overdue: whether it can take no further step until they agree.
         is_ending: whether it has taken its last step.
         has_rest: whether it has then left something unsent that matters.
+        is_saved: whether the ranks have found their last mean already, for a file.
         is_by_speed: whether faster workers take more steps, unless the steps wait.
         is_waiting: whether each step waits for its own round.
         is_paced: whether its script often has collectives, which a round mustn't hold up.
@@ -78,6 +79,7 @@ class Status(NamedTuple):
     is_overdue: bool = False
     is_ending: bool = False
     has_rest: bool = True
+    is_saved: bool = False
     is_by_speed: bool = False
     is_waiting: bool = False
     is_paced: bool = False
@@ -115,6 +117,7 @@ class _News(NamedTuple):
     is_ending: float
     is_overdue: float
     has_rest: float
+    is_saved: float
     jumped_at: float
     settled_in: float
     reading: Reading
@@ -349,6 +352,7 @@ class Rounds:
             is_ending=status.is_ending,
             is_overdue=jump is not None and status.is_overdue,
             has_rest=status.has_rest,
+            is_saved=status.is_saved,
             jumped_at=0.0 if jump is None else jump.step,
             settled_in=settled.round,
             reading=self._steering.reading,
@@ -401,7 +405,8 @@ class Rounds:
     def _take_in(self, comm: Comm, news: dict[int, _News]) -> None:
         self._steering.readings = {rank: each.reading for rank, each in news.items()}
         self._gap.judge([each.report for each in news.values()], self._steering.price_of_waiting)
-        has_rest = any(each.has_rest for each in news.values())
+        is_saved = any(each.is_saved for each in news.values())
+        has_rest = any(each.has_rest for each in news.values()) and not is_saved
         self.needs_dense_round = has_rest and all(x.is_ending for x in news.values())
         work = math.fsum(each.work for each in news.values())
         self.has_carried_steps = work != self._work

@@ -14,7 +14,8 @@ from thinwire._base.thin_rounds import DENSE_BITS, RoundForm, choose_form, heade
 from thinwire.methods._transfers import Transfer
 
 _REMEMBERED = 5
-"""Measurements, of which the median counts. An evaluation or a stall changes only one or two."""
+"""Measurements. Of the steps their median counts, and of the rounds the second longest, so that an
+evaluation or a stall changes nothing."""
 
 _LEAST_SECONDS, _JITTER = 0.04, 0.005
 """On the real wire, a round's bytes get at least the first, and each timing loses the second. A
@@ -81,8 +82,10 @@ class Steering:
     @property
     def reading(self) -> Reading:
         """This rank's."""
-        measured = (self._steps.copy(), self._bit_times.copy())
-        return Reading(*(statistics.median_low(each) if each else 0.0 for each in measured))
+        steps, bit_times = self._steps.copy(), sorted(self._bit_times.copy())
+        # A shaper lets some rounds through at once, and a round that is too long costs most.
+        bit_time = bit_times[-2 if len(bit_times) > 2 else -1] if bit_times else 0.0
+        return Reading(statistics.median_low(steps) if steps else 0.0, bit_time)
 
     @property
     def step_times(self) -> list[float]:

@@ -34,7 +34,7 @@ from thinwire._base.advice import worded
 from thinwire._base.flat import digest
 from thinwire._base.observing import explain, tell
 from thinwire._base.scattered import Scattered
-from thinwire._base.thin_rounds import AVERAGE_BITS
+from thinwire._base.thin_rounds import AVERAGE_BITS, COMPILED_FROM
 from thinwire.errors import DeadlineError, NonFiniteError, ThinwireError
 from thinwire.methods._coded_changes import prepare_changes
 from thinwire.methods._common_model import CommonModel, Offer, has_room, parts_of
@@ -54,9 +54,6 @@ from thinwire.worker import Worker
 
 _KEY = "stream"
 """The name of the stream in `Worker.under_way`."""
-
-_COMPILED_FROM = 1 << 14
-"""Weights from which the compiled kernels pay for their loading, since rounds are frequent."""
 
 _LONGEST_HOLD = 0.05
 """Seconds. A longer collective waits for another rank, which may be waiting for an average."""
@@ -108,6 +105,12 @@ def follows_settings(w: Worker, method: object) -> bool:
     stream._is_by_speed = method.follows_speed
     stream._publish()
     return True
+
+
+def note_last_save(w: Worker) -> None:
+    """The script has saved the mean after its last step, and the ranks will end with that."""
+    if isinstance(stream := w.under_way.get(_KEY), Stream):
+        stream._is_saved = True
 
 
 def has_caught_up(w: Worker) -> bool:
@@ -201,6 +204,7 @@ class Stream:
         self._is_overdue = self._is_ending = self._is_waiting = False
         self._has_told = self._has_sent_signs = False
         self._has_rest = True
+        self._is_saved = False
         self._warnings: set[str] = set()
         self._places = {rank: 0.0 for rank in range(w.size) if rank != w.rank}
         self._paused: set[int] = set()
@@ -320,6 +324,7 @@ class Stream:
             is_overdue=self._is_overdue,
             is_ending=self._is_ending,
             has_rest=self._has_rest,
+            is_saved=self._is_saved,
             is_by_speed=self._is_by_speed,
             is_waiting=self._is_waiting,
             is_paced=self._steps <= self._paced_until and not self._is_waiting,
@@ -542,7 +547,7 @@ class Stream:
         # here, where their clocks stand still too, and not in a later step.
         with contextlib.nullcontext() if w.comm.simulated else clock.setting_up():
             # Also with a GPU, the task adds up its part of each sum in main memory.
-            prepare_changes(self._theta, _COMPILED_FROM)
+            prepare_changes(self._theta, COMPILED_FROM)
             self._number = among_survivors(w.comm, lambda comm: self._agree(comm, parts, serial))
         if has_room(w.params, parts):
             self._theta = self._theta.to(w.params.device)

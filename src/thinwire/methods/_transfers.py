@@ -21,6 +21,10 @@ from thinwire.wire.packet import Packet
 _SLICE_SECONDS = 0.02
 """The time on the wire at which a slice aims. A script's collective may wait for a whole one."""
 
+_INSTANT = 1e-9
+"""Seconds of bytes that a shaper has let through at once. Zero would mean that nothing is known of
+the link, and the next round would then be dense."""
+
 _HASTE = 0.8
 """The part of a slice's time after which the next one leaves. A sleep ends late."""
 
@@ -65,7 +69,8 @@ class Transfer:
         for rank in others:
             came[rank], seconds = _receive(comm, rank, tag)
             if seconds is not None:  # the slowest link counts
-                byte_time = max(seconds - self._jitter, 0.0) / sum(x.nbytes for x in came[rank])
+                seconds = max(seconds - self._jitter, _INSTANT)
+                byte_time = seconds / sum(x.nbytes for x in came[rank])
                 self.byte_time = max(self.byte_time or 0.0, byte_time * num_hops / num_parts)
         return came
 

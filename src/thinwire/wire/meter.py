@@ -44,8 +44,6 @@ class Meter:
     left_out: PeerMeter = field(default_factory=PeerMeter)
     computed: float = 0.0
     phases: Phases = field(default_factory=Phases)
-    coded: float = 0.0
-    """Processor seconds in which a task has coded beside the program's steps, on the real wire."""
 
     def peer(self, rank: int) -> PeerMeter:
         """The counters of one peer."""

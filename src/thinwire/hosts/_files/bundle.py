@@ -115,6 +115,7 @@ class Bundle:
         unsent: The paths that a joiner's script may miss, as `--send` takes them.
         outside: Further ones, which the code names outside the project, so `--send` doesn't help.
         places: The folders and files that the command names, also as its output.
+        outputs: Those of `places` that the command names as its output.
         is_early: whether the program may still read further files before it trains.
         may_grow: whether an early bundle's code, tables or settings name further files.
         trains_itself: whether the user's code trains, and is no GUI and starts no other program.
@@ -136,6 +137,7 @@ class Bundle:
     unsent: list[str] = field(default_factory=list)
     outside: list[str] = field(default_factory=list)
     places: list[Path] = field(default_factory=list)
+    outputs: list[Path] = field(default_factory=list)
     is_early: bool = False
     may_grow: bool = False
     trains_itself: bool = False
@@ -233,6 +235,7 @@ class _Collector:
         self._holds_checkpoint = functools.cache(holds_checkpoint)
         self._uses = Uses()
         self._places: list[Path] = []
+        self._outputs: list[Path] = []
         self._selection, self._root, self._with_files = selection, selection.root, with_files
         self._imports = Imports()
         self._on_path = [
@@ -318,6 +321,7 @@ class _Collector:
             unsent=remarks.unsent,
             outside=remarks.outside,
             places=[*filter(self._is_place, self._asked), *self._places],
+            outputs=self._outputs,
             is_early=self._is_early,
             may_grow=self._is_early
             and may_read_more(selection, self._tables, [*named, *self._doubtful]),
@@ -709,6 +713,8 @@ class _Collector:
     def _output(self, key: str, text: str, path: Path) -> str:
         selection = self._selection
         self._places.append(path)
+        if self._is_named and (not os.path.lexists(path) or not selection.is_private(path)):
+            self._outputs.append(path)
         self._written.append(path if os.path.isdir(path) else path.parent)
         is_asked = any(asked.is_relative_to(path) for asked in self._asked)
         is_guess = not _is_output(key, [_OUTPUT])

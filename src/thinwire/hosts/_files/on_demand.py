@@ -145,14 +145,15 @@ class Offers:
         return self.selection.why_not(path)
 
     def may_be_changed(self, path: Path) -> bool:
-        """Whether a joiner's script may write here: in the project, and nowhere else."""
+        """Whether a joiner's script may write here: in the project, or in the named output."""
         selection = self.selection
         real = Path(os.path.realpath(path.parent), path.name)
         # An output folder that the command names may be a link to a second disk.
-        above = filter(selection.holds, selection.asked.intersection([path, *path.parents]))
-        named = [Path(os.path.realpath(place)) for place in above]
+        above = selection.asked.intersection([path, *path.parents])
+        places = [x for x in above if selection.holds(x) or x in self._bundle.outputs]
+        named = [Path(os.path.realpath(place)) for place in places]
         is_inside = any(map(real.is_relative_to, [selection.top, *named]))
-        if not is_inside or not path.is_relative_to(selection.top) or OF_ONE_HOST.search(str(real)):
+        if not is_inside or not (places or selection.holds(path)) or OF_ONE_HOST.search(str(real)):
             return False
         is_private = selection.is_installed(real) or selection.is_secret(real)
         return not is_private and KEY_FOLDERS.isdisjoint(self._parts_of(real))

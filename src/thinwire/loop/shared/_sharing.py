@@ -66,6 +66,7 @@ from thinwire.loop.shared._mean import (
 from thinwire.loop.shared._model import SharedModel, always_equal, holds_shared_model
 from thinwire.loop.shared._rare_passes import RarePasses
 from thinwire.methods import Continuous
+from thinwire.methods._stream import note_last_save
 from thinwire.units import format_size
 
 _UNTIL_WRITE = 5.0
@@ -557,6 +558,9 @@ class Sharing:
             if self._service is not None:
                 self._service.publish(self._moment, self._final)
         self.saved = self.saved if self.saved[0] == self.loop.steps else (-1, {})
+        if self._hooked and self._final is not None and self.saved[0] >= 0:
+            for loop in self._loops:
+                note_last_save(loop.worker)  # see `settle`
         self.state = View.ENDED
         self._stop_reads()
         if self._service is not None:

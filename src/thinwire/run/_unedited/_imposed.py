@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import importlib
+import os
 import weakref
 from collections.abc import Callable, MutableMapping
 from typing import Any
@@ -18,12 +19,14 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from thinwire._base.advice import advise_flags
+from thinwire._base.compiled import are_compiled
 from thinwire._base.importing import when_imported
 from thinwire._base.observing import tell
 from thinwire._base.parts import Parts
 from thinwire._base.patching import patch
-from thinwire._base.torch_internals import DDP_IGNORED
-from thinwire.loop import ddp_hook, keep_frozen, log, rank, size
+from thinwire._base.thin_rounds import COMPILED_FROM
+from thinwire.compress._native import load_change_kernels
+from thinwire.loop import ddp_hook, log, rank, size
 from thinwire.loop.interface import (
     NO_OPTIMIZER,
     AbstractHook,
@@ -86,7 +89,8 @@ def impose(
 
     set_launch(Launch(method=spec.name, settings=spec.settings, on_start=started, parts=parts))
     # The baseline `ddp` keeps PyTorch's first broadcast.
-    observer.wrapping.listen(Listener.HOOKING, functools.partial(_wrap, spec.name != "ddp"))
+    wrap = functools.partial(_wrap, spec.name != "ddp", kind in (Auto, Continuous))
+    observer.wrapping.listen(Listener.HOOKING, wrap)
     add_trainer_callback()
     when_imported("accelerate.accelerator", _watch_accelerators)
     for name in LIGHTNINGS:
@@ -314,6 +318,7 @@ def _watch_accelerators(module: Any) -> None:
 
 def _wrap(
     spares: bool,
+    may_be_local: bool,
     init: Any,
     ddp: Any,
     module: nn.Module,
@@ -323,16 +328,35 @@ def _wrap(
     """Build DDP, which begins by broadcasting rank 0's whole model."""
     if (earlier := hook_of(module)) is not None:
         earlier.close()  # a second stage must begin with the model that all ranks share
+    if may_be_local:
+        _load_kernels(module)
     whole_world = not (kwargs.get("process_group") or kwargs.get("device_mesh"))
-    if spares and whole_world and kwargs.get("init_sync", True) and dist.is_initialized():
-        _equalize_frozen(module)
-    init(ddp, module, *args, **kwargs)
+    if not (spares and whole_world and dist.is_initialized()):
+        init(ddp, module, *args, **kwargs)
+        return
+    undo = patch("torch.nn.parallel.distributed._sync_module_states", _send_what_differs)
+    try:
+        init(ddp, module, *args, **kwargs)
+    finally:
+        undo()
 
 
-def _equalize_frozen(module: nn.Module) -> None:
-    """Send the frozen weights that differ from rank 0's, and keep DDP from sending the others."""
-    ignored = getattr(module, DDP_IGNORED, ())
-    frozen = {n: p for n, p in module.named_parameters() if not (p.requires_grad or n in ignored)}
-    if frozen and dist.get_world_size() > 1:
-        equalize_by_group(frozen, next(iter(frozen.values())).device)
-        keep_frozen(module)
+def _load_kernels(module: nn.Module) -> None:
+    """That takes a second. Here the ranks wait for each other anyway, and no step is timed."""
+    trained = sum(param.numel() for param in module.parameters() if param.requires_grad)
+    spans_hosts = int(os.environ.get("LOCAL_WORLD_SIZE", size())) < size()
+    if spans_hosts and trained >= COMPILED_FROM and are_compiled():
+        load_change_kernels()
+
+
+def _send_what_differs(plain: Any, *args: Any, **options: Any) -> None:
+    """In place of DDP's first broadcast. Ranks nearly always begin with the same weights, and on a
+    slow link those would take as long as hundreds of steps."""
+    if args or options.get("process_group") is not dist.group.WORLD or options.get("src"):
+        plain(*args, **options)
+        return
+    module, ignored = options["module"], options["params_and_buffers_to_ignore"]
+    buffers = module.named_buffers() if options.get("broadcast_buffers", True) else ()
+    tensors = {name: x for name, x in [*module.named_parameters(), *buffers] if name not in ignored}
+    if tensors and dist.get_world_size() > 1:
+        equalize_by_group(tensors, next(iter(tensors.values())).device)
