@@ -164,6 +164,10 @@ def test_the_averaging_adds_no_wait_for_the_gpu(ranks, name):
     assert ranks[1][name]["waits"] <= ranks[1]["local"]["waits"]
 
 
+def test_local_steps_dont_wait_for_the_gpu_to_look_for_nan(ranks):
+    assert ranks[1]["roomy"]["waits"] < (STEPS - TIMED) / 2
+
+
 def test_a_logged_sum_leaves_the_model_on_the_gpu(ranks):
     assert all(rank["habits"]["copied by a sum"] < 0.01 for rank in ranks)
 

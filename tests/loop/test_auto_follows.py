@@ -41,6 +41,7 @@ def train(spec="auto", *, steps=160, step=1.0, slower_after=None, at=0.0, shown=
         comm = running[0].comm
         began = (comm.now() // {PERIOD} + 2) * {PERIOD} + at
         comm.spend(Work(elapsed=began - comm.now()))
+        streams = set()
         for done in itertools.chain.from_iterable(tw.rounds(steps)) if rounds else range(steps):
             seed = torch.Generator().manual_seed(2 * done + tw.rank())
             x = torch.randn(256 if aims else 1, 256, generator=seed)
@@ -50,12 +51,14 @@ def train(spec="auto", *, steps=160, step=1.0, slower_after=None, at=0.0, shown=
             optimizer.step()
             optimizer.zero_grad()
             schedule.step()
+            streams.add(running[0].worker.under_way.get("stream"))
             if shown and (done + 1) % shown == 0:
                 tw.evaluate(model, [torch.ones(1, 256)] * 2, lambda x: model(x).mean(1))
         last = repr(running[0].method)
         tw.finish()
         ended = comm.now()
-    return dict(time=ended - began, method=last, said=list(said), weights=digest(model.weight))
+    found = dict(time=ended - began, method=last, said=list(said), weights=digest(model.weight))
+    return found | dict(starts=len(streams - {{None}}))
 
 
 found = {{name: train(**case) for name, case in json.load(open("cases.json")).items()}}
@@ -125,6 +128,7 @@ def test_a_host_that_slows_gets_fewer_steps(found):
     assert "pace" not in chosen
     assert "faster ranks take more steps" in changed
     assert "pace='speed'" in found["a host slows"]["method"]
+    assert found["a host slows"]["starts"] == 1
     assert found["a host slows"]["time"] < 0.75 * (33 * 4 + 223 * 12)
 
 

@@ -131,3 +131,22 @@ def test_steps_by_speed_end_while_the_gap_is_large(train):
 
 def test_a_resumed_run_waits_from_its_first_step(train):
     assert all(train(HIGH, state=train(HIGH).state).waits)
+
+
+@pytest.mark.parametrize(
+    ("gap", "price", "waits"),
+    [(0.015, 1.1, False), (0.025, 2, True), (0.025, 4, False), (0.045, 50, True)],
+)
+def test_a_dear_wait_needs_a_larger_gap(gap, price, waits):
+    found = _gap.Gap(torch.tensor(_gap.Wait(), dtype=torch.float64))
+    for _ in range(20):
+        found.judge([_gap.GapReport(gap, steps=1.0, rate=0.1)], price)
+    assert found.wait.is_on == waits
+
+
+@pytest.mark.parametrize(("rate", "is_calm"), [(LOW / 10, True), (0.1, False), (decaying, False)])
+def test_only_a_small_gap_without_an_earlier_wait_is_calm(train, monkeypatch, rate, is_calm):
+    seen, report = [], _gap.Gap.report
+    monkeypatch.setattr(_gap.Gap, "report", lambda gap: seen.append(gap.is_calm) or report(gap))
+    train(rate)
+    assert (seen[0], seen[-1]) == (False, is_calm)

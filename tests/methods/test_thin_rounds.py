@@ -16,6 +16,7 @@ from thinwire.errors import WorkerFailedError
 from thinwire.methods import Continuous
 from thinwire.methods._coded_changes import is_finite
 from thinwire.methods._common_model import CommonModel
+from thinwire.methods._rest import Rest
 from thinwire.methods._round_tasks import Rounds
 from thinwire.methods._steering import Reading, Steering
 from thinwire.wire.base import Work
@@ -152,6 +153,28 @@ def test_weights_that_never_move_get_no_noise(train):
     assert_all_arrives(ranks, moves=moves)
 
 
+def test_a_rest_that_the_signs_have_caught_up_with_needs_no_further_round(train):
+    moves = MOVES * (1 - torch.arange(STEPS)[:, None] / 40).clamp(min=0)
+    first, second = train(2, 4.0, moves=moves)
+    assert first.steps[-1].form.density
+    assert (first.rest, first.params.equal(second.params)) == (None, True)
+    assert (first.params + moves[:2].sum(1).mean(0)).norm() < 0.1 * moves[0, 0].norm()
+
+
+@pytest.mark.parametrize(
+    ("size", "gap", "one_weight", "is_negligible"),
+    [(0.1, 0.0, 0.0, True), (0.6, 0.0, 0.0, False), (0.1, 0.2, 0.0, False), (0.1, 0.0, 50, False)],
+    ids=["drained", "as large as usual", "costly", "a weight that the script has set"],
+)
+def test_a_rest_is_sent_if_it_is_large_or_costly(size, gap, one_weight, is_negligible):
+    rest, theta = Rest(), noise(NUMEL, seed=2)
+    for step in range(STEPS):
+        weights = theta + noise(NUMEL, seed=step + 3) * (size if step == STEPS - 1 else 1)
+        rest.note(weights, theta, gap)
+    weights[1] += one_weight
+    assert rest.is_negligible(weights, theta) == is_negligible
+
+
 def test_a_rank_that_has_diverged_ends_the_training_and_sends_no_nan(train, monkeypatch):
     moves = MOVES.clone()
     moves[1, 20, 7] = math.nan
@@ -182,6 +205,29 @@ def test_the_density_follows_a_link_that_changes():
     recovering = forms(0.5)
     assert recovering[0].bits == pytest.approx(2 * slow.bits)  # it may have been a shaper's burst
     assert not recovering[-1].density
+
+
+def test_rounds_that_a_shaper_lets_through_at_once_dont_pass_for_a_fast_link():
+    steering = Steering(8, Continuous(), is_simulated=False)
+    for byte_time in 1e-9, 5.0, 1e-9, 60.0, 1e-9:  # the fourth has met a stall
+        steering.note_wire(SimpleNamespace(byte_time=byte_time))
+    assert steering.reading.bit_time == 5.0
+
+
+def test_a_step_waits_for_at_most_three_steps_of_bytes_unless_the_gap_has_soared():
+    steering = Steering(10**7, Continuous(), is_simulated=True)
+    steering.readings = {0: Reading(1.0, 100 / DENSE_BITS), 1: Reading(1.0)}
+    steering.choose(1.0, is_waiting=True)
+    assert (steering.round_seconds, steering.price_of_waiting) == pytest.approx((3, 4))
+    steering.choose(1.0, is_waiting=True, has_soared=True)
+    assert steering.round_seconds == pytest.approx(100)
+
+
+@pytest.mark.parametrize(("bit_time", "bits"), [(0.1, 0.48), (1.0, 0.17), (0.01, DENSE_BITS)])
+def test_thrifty_signs_dont_fill_a_link_whose_bytes_would_slow_the_steps(bit_time, bits):
+    steering = Steering(10**7, Continuous(), is_simulated=False)
+    steering.readings = {0: Reading(0.2, bit_time), 1: Reading(0.2)}
+    assert steering.choose(0.2, is_thrifty=True).bits == pytest.approx(bits, abs=0.01)
 
 
 def test_a_busy_processor_makes_no_round_of_short_steps_thin():

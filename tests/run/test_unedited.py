@@ -226,7 +226,7 @@ def test_a_trial_pass_may_come_before_the_optimizer(tmp_path):
     trained(tmp_path, WRAP + late + SAVE, LOCAL)
 
 
-def test_only_frozen_weights_that_differ_are_broadcast(tmp_path):
+def test_only_first_weights_that_differ_are_broadcast(tmp_path):
     frozen = """
 net.equal = nn.Parameter(torch.ones(1000), requires_grad=False)
 net.own = nn.Parameter(torch.full((3,), rank + 1.0), requires_grad=False)
@@ -236,7 +236,7 @@ torch.distributed.broadcast = lambda x, *a: (sizes.append(x.nbytes), plain(x, *a
 torch.distributed._broadcast_coalesced = lambda group, xs, *a: (
     sizes.extend(x.nbytes for x in xs), coalesced(group, xs, *a))
 """
-    check = "assert net.own.tolist() == [1, 1, 1] and sorted(sizes) == [12, 32, 256], sizes\n"
+    check = "assert net.own.tolist() == [1, 1, 1] and sizes == [12], sizes\n"
     trained(tmp_path, frozen + WRAP + check + "train(model, optimizer)" + SAVE, LOCAL)
 
 

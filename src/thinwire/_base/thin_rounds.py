@@ -44,6 +44,12 @@ _RETURN = 1.2
 _GROWTH = 2
 """The most by which a round outgrows the last. A shaper lets a short burst pass at once."""
 
+_BYTE_SECONDS = 5e-9
+"""The processor time for a byte that is sent or received, in TLS, the kernel and the packing."""
+
+_SPARE_SHARE, _THRIFTY_BITS = 0.03, 0.3
+"""The share of a step that bytes may cost while they are hardly needed, but for so many bits."""
+
 _HEADERS = 400
 """The bytes of a round's news and headers, for each other rank."""
 
@@ -71,6 +77,7 @@ def choose_form(
     min_steps: int,
     max_steps: int,
     least: float = 0.0,
+    most: float = math.inf,
     may_thin: bool = True,
     least_seconds: float = 0.0,
     last: RoundForm | None = None,
@@ -85,6 +92,7 @@ def choose_form(
         min_steps: from one offer to the next.
         max_steps: in which the link must carry an average.
         least: `waiting_bits` if each step waits for its own round, and otherwise 0.
+        most: the bits that signs get at most.
         may_thin: whether a slow link gets signs.
         least_seconds: the time that a round's bytes get at least.
         last: the form of the round before, if there was one.
@@ -95,6 +103,8 @@ def choose_form(
     seconds = _WAITING_FILL * step if least else wire_seconds(period, latency)
     seconds = max(seconds, least_seconds)
     bits = seconds / bit_time - headers
+    if bits < SIGNS_BELOW:
+        bits = min(bits, most)
     if last is not None and last.density:
         bits = min(bits, _GROWTH * last.bits) if last.bits < MOST_SIGN_BITS else bits / _RETURN
     if bits < (thinnest := least_bits(min_steps, max_steps, headers)):
@@ -146,6 +156,15 @@ def waiting_bits(step: float, bit_time: float, has_soared: bool = False) -> floa
         return DENSE_BITS
     affordable = _LONGEST_WAIT * step / bit_time if step and bit_time else math.inf
     return min(AVERAGE_BITS, affordable)
+
+
+def thrifty_bits(step: float, numel: int) -> float:
+    """The bits for each weight that don't slow a step which computes on the same processor.
+
+    >>> [round(thrifty_bits(0.2, millions * 10**6), 2) for millions in (1, 11, 80)]
+    [4.8, 0.44, 0.3]
+    """
+    return max(_SPARE_SHARE * step / (2 * numel / 8 * _BYTE_SECONDS), _THRIFTY_BITS)
 
 
 def least_bits(min_steps: int, max_steps: int, headers: float) -> float:

@@ -53,7 +53,8 @@ _DIFFERENCE = f"uint16[::1], int64, float32[::1], {_TERMS}"
 def _borrowing(signature: str) -> Any:
     """For a function that allocates nothing. It then needn't count the references to its arrays,
     which takes longer than a chunk's arithmetic."""
-    return numba.njit(signature, cache=True, nogil=True, error_model="numpy", _nrt=False)
+    options: dict[str, Any] = {"_nrt": False}  # numba's stubs lack it
+    return numba.njit(signature, cache=True, nogil=True, error_model="numpy", **options)
 
 
 # Half precision, in integers. LLVM's own conversions need a library on some processors.

@@ -27,6 +27,9 @@ _LIMIT = 0.02
 """The gap, as a share of the loss, from which the ranks wait if that at most doubles their time.
 Much of a gap comes back when the rate decays, so the limit grows with a higher price."""
 
+_CALM = 0.003
+"""The gap below which fuller rounds hardly lower the loss."""
+
 _DEAREST = 4.0
 """The price up to which it grows."""
 
@@ -152,6 +155,11 @@ class Gap:
         """The gap of the last steps, as a share of the loss."""
         # A drift that swings, and is merged several steps late, may show with either sign.
         return abs(self._gap) / max(self._steps, _FEWEST_STEPS)
+
+    @property
+    def is_calm(self) -> bool:
+        """Whether the gap is known to be small, and has never made the ranks wait."""
+        return bool(self._spread) and self.size < _CALM and not self.wait.length
 
     def note_step(self, share: float, slope: torch.Tensor | float, backward: Backward) -> None:
         """The worker has merged corrections whose product with its gradient was `slope`."""

@@ -306,7 +306,7 @@ class Rounds:
                 if not patience:
                     self._join()
                     continue
-            with contextlib.suppress(DeadlineError if is_asked else ()):
+            with contextlib.suppress(*[DeadlineError] if is_asked else []):
                 arrival = comm.wait(ANY, "ask", patience)
                 number, is_last = (0, True) if arrival.departed else numbers_in(arrival)
                 self._asked = max(self._asked, int(number))

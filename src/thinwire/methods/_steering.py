@@ -5,12 +5,20 @@ Each rank has its own `Reading` in the news of every round, and chooses by the n
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections import deque
 from collections.abc import Callable, Mapping
 from typing import NamedTuple, Protocol
 
-from thinwire._base.thin_rounds import DENSE_BITS, RoundForm, choose_form, header_bits, waiting_bits
+from thinwire._base.thin_rounds import (
+    DENSE_BITS,
+    RoundForm,
+    choose_form,
+    header_bits,
+    thrifty_bits,
+    waiting_bits,
+)
 from thinwire.methods._transfers import Transfer
 
 _REMEMBERED = 5
@@ -124,13 +132,20 @@ class Steering:
         if transfer.byte_time is not None:
             self._bit_times.append(transfer.byte_time * self._numel / 8)
 
-    def choose(self, step: float, is_waiting: bool = False, has_soared: bool = False) -> RoundForm:
+    def choose(
+        self,
+        step: float,
+        is_waiting: bool = False,
+        has_soared: bool = False,
+        is_thrifty: bool = False,
+    ) -> RoundForm:
         """The form of the next offer.
 
         Args:
             step: the seconds from one step of the ranks to the next.
             is_waiting: whether each step waits for its own round.
             has_soared: see `waiting_bits`.
+            is_thrifty: whether more bytes would slow the steps, and hardly lower the loss.
         """
         self.form = choose_form(
             step=step,
@@ -140,6 +155,7 @@ class Steering:
             min_steps=self.settings.min_steps,
             max_steps=self.settings.max_steps,
             least=waiting_bits(step, self._bit_time, has_soared) if is_waiting else 0.0,
+            most=thrifty_bits(step, self._numel) if is_thrifty else math.inf,
             may_thin=self.settings.signs,
             least_seconds=self._least_seconds,
             last=self.form,

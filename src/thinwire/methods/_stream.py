@@ -371,8 +371,10 @@ class Stream:
         return 2 if self._gap.wait.has_soared and self._w.size > 2 else 1
 
     def _choose(self) -> RoundForm:
-        has_soared = bool(self._gap.wait.has_soared)
-        return self._steering.choose(self._step_time, self._is_waiting, has_soared)
+        w, has_soared = self._w, bool(self._gap.wait.has_soared)
+        # Bytes cost the processor, which a GPU's steps don't miss.
+        is_thrifty = self._gap.is_calm and w.params.is_cpu and not w.comm.simulated
+        return self._steering.choose(self._step_time, self._is_waiting, has_soared, is_thrifty)
 
     def _oldest(self) -> float:
         return self._steps - self._model.averaged
