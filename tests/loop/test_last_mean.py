@@ -1,4 +1,4 @@
-"""After signs, a script's last mean takes at most one dense round, and is as good as the exact one."""
+"""After signs, a script's last mean takes at most one dense round, and has the exact one's loss."""
 
 from __future__ import annotations
 
@@ -48,6 +48,7 @@ def train(rate, steps=120):
         optimizer.zero_grad()
         schedule.step()
     own, last_step = running[0].worker.params.clone(), comm.now()
+    dist.barrier()  # a simulated rank can't fetch the mean alone
     torch.save(net.state_dict(), f"{tw.rank()}.pt")
     hook.close()
     seconds = comm.now() - last_step
@@ -67,7 +68,8 @@ json.dump(found, open(f"found-{tw.rank()}.json", "w"))
 def found(tmp_path_factory):
     folder, rate = tmp_path_factory.mktemp("last"), NUMEL / 2 / DENSE_ROUND
     alike = {"flops": 1e12, "memory_rate": 1e12, "egress": rate, "ingress": rate}
-    cluster = Cluster(name="two", nodes=tuple(Node(name=name, **alike) for name in "ab"))
+    nodes = tuple(Node(name=name, **alike) for name in "ab")
+    cluster = Cluster(name="two", nodes=nodes, default_latency=0.025)
     (folder / "two.toml").write_text(cluster_to_toml(cluster), encoding="utf-8")
     (folder / "t.py").write_text(SCRIPT, encoding="utf-8")
     command = [sys.executable, "-m", "thinwire", "simulate", "two.toml", "t.py"]

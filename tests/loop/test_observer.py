@@ -147,6 +147,7 @@ def test_only_the_observer_asks_what_a_pass_is_or_wraps_the_calls_of_a_step():
     of_a_step = re.compile(
         r"register_optimizer_step|patch_everywhere\(\s*\"torch"
         r"|patch\(\s*(NEXT_|f?\"torch\.(autograd|Tensor|GradScaler|nn|utils\.data\.D))"
+        r"(?!\.parallel\.distributed\._sync_module_states)"  # that is in DDP's constructor
     )
     wrapping = [path.name for path, text in SOURCES.items() if of_a_step.search(text)]
     assert wrapping == ["_observer.py"]

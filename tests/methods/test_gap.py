@@ -109,7 +109,7 @@ def test_a_harmless_training_never_waits(train, offset):
 
 def test_the_measured_gap_is_the_true_one(train, monkeypatch):
     reports = []
-    monkeypatch.setattr(_gap.Gap, "judge", lambda _, all_ranks, price: reports.extend(all_ranks))
+    monkeypatch.setattr(_gap.Gap, "judge", lambda _, all_ranks: reports.extend(all_ranks))
     train(LOW)
     measured = sum(x.gap for x in reports) / sum(x.steps for x in reports)
     # A rank is off the mean by half the difference of two velocities, whose terms are independent.
@@ -134,14 +134,19 @@ def test_a_resumed_run_waits_from_its_first_step(train):
 
 
 @pytest.mark.parametrize(
-    ("gap", "price", "waits"),
-    [(0.015, 1.1, False), (0.025, 2, True), (0.025, 4, False), (0.045, 50, True)],
+    ("gap", "trend", "waits", "soars"),
+    [
+        (0.015, 1, False, False),
+        (0.025, 1, True, False),
+        (0.1, 1, True, True),
+        (0.1, -1, True, False),
+    ],
 )
-def test_a_dear_wait_needs_a_larger_gap(gap, price, waits):
+def test_only_a_large_gap_with_a_rising_loss_is_worth_dense_rounds(gap, trend, waits, soars):
     found = _gap.Gap(torch.tensor(_gap.Wait(), dtype=torch.float64))
     for _ in range(20):
-        found.judge([_gap.GapReport(gap, steps=1.0, rate=0.1)], price)
-    assert found.wait.is_on == waits
+        found.judge([_gap.GapReport(gap, steps=1.0, rate=0.1, trend=trend)])
+    assert (found.wait.is_on, found.wait.has_soared) == (waits, soars)
 
 
 @pytest.mark.parametrize(("rate", "is_calm"), [(LOW / 10, True), (0.1, False), (decaying, False)])

@@ -214,11 +214,11 @@ def test_rounds_that_a_shaper_lets_through_at_once_dont_pass_for_a_fast_link():
     assert steering.reading.bit_time == 5.0
 
 
-def test_a_step_waits_for_at_most_three_steps_of_bytes_unless_the_gap_has_soared():
+def test_a_step_waits_for_at_most_six_steps_of_bytes_unless_the_gap_has_soared():
     steering = Steering(10**7, Continuous(), is_simulated=True)
     steering.readings = {0: Reading(1.0, 100 / DENSE_BITS), 1: Reading(1.0)}
     steering.choose(1.0, is_waiting=True)
-    assert (steering.round_seconds, steering.price_of_waiting) == pytest.approx((3, 4))
+    assert steering.round_seconds == pytest.approx(6)
     steering.choose(1.0, is_waiting=True, has_soared=True)
     assert steering.round_seconds == pytest.approx(100)
 

@@ -124,8 +124,10 @@ def test_the_headers_alone_can_make_the_rounds_of_a_small_model_rarer():
 
 
 def test_a_waiting_step_takes_the_slowest_machine_the_latency_and_an_average():
-    slow = replace(PAIR, step_times=(1.0, 3.0), exchange=321.0, latency=1.0)  # 10 s for a bit
-    assert while_waiting(slow).step_time == pytest.approx(3 + 0.5 + 10 * AVERAGE_BITS, rel=0.01)
+    slow = replace(PAIR, step_times=(1.0, 3.0), exchange=641.0, latency=1.0)  # 20 s for a bit
+    assert while_waiting(slow).step_time == pytest.approx(3 + 0.5 + 6 * 3, rel=0.01)
+    less_slow = replace(slow, exchange=161.0)  # an average now takes under six steps
+    assert while_waiting(less_slow).step_time == pytest.approx(3.5 + 5 * AVERAGE_BITS, rel=0.01)
 
 
 def test_direct_sends_are_held_up_by_an_uplink_that_a_ring_passes_once():

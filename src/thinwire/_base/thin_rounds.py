@@ -35,7 +35,7 @@ _FILL = 0.85
 _WAITING_FILL = 0.25
 """The same while the steps wait, when each byte costs time."""
 
-_LONGEST_WAIT = 3.0
+_LONGEST_WAIT = 6.0
 """Steps that the bytes of such a round may take."""
 
 _RETURN = 1.2

@@ -143,8 +143,9 @@ def distribute(
             "auto" means "exchanged" for methods that apply the mean of all gradients (ssgd) or send
             during backward (wfbp, lags), and "own" for the others.
         non_finite: what a NaN or infinite gradient on one rank does. "raise" ends the training on
-            all ranks before the gradient reaches the method's state. "skip" leaves the step out on
-            all ranks, or with local steps on that rank. A GradScaler skips such steps by itself.
+            all ranks before the value reaches the method's state. `continuous` finds it in the
+            step's update, and restores the last average. "skip" leaves the step out on all ranks,
+            or with local steps on that rank. A GradScaler skips such steps by itself.
         deadline: a wait for other ranks fails after a rank has been silent, or no data has moved,
             for this many seconds.
         warn_after: after this many seconds of such a wait, a warning names the missing ranks.

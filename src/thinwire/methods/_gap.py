@@ -24,22 +24,19 @@ from thinwire._base.scattered import Scattered
 from thinwire.wire.staging import HostCopy
 
 _LIMIT = 0.02
-"""The gap, as a share of the loss, from which the ranks wait if that at most doubles their time.
-Much of a gap comes back when the rate decays, so the limit grows with a higher price."""
+"""The gap, as a share of the loss, from which the ranks wait. Twice as much, where waiting is dear,
+saved little time and cost a regression up to 10 % more."""
+
+_LIMIT_AGAIN = 0.01
+"""The same after a wait, since the training is then known to be delicate."""
 
 _CALM = 0.003
 """The gap below which fuller rounds hardly lower the loss."""
 
-_DEAREST = 4.0
-"""The price up to which it grows."""
-
-_AGAIN = 0.5
-"""The part of the limit that holds after a wait, which has shown that the training is delicate."""
-
-_SOARING = 3.0
-"""A gap that gets to so many times the limit before the ranks can act has doubled in a step or two.
-So fast a drift also outgrows what a round of signs takes back, and a try at the same rate would do
-lasting harm. That isn't so while the loss falls steeply, as it does without a warm-up."""
+_SOARING = 0.06
+"""A gap that gets this far before the ranks can act has doubled in a step or two. So fast a drift
+also outgrows what a round of signs takes back, and a try at the same rate would do lasting harm.
+That isn't so while the loss falls steeply, as it does without a warm-up."""
 
 _RISE = 0.3
 """A loss that rises by this share of itself during a wait shows such a drift too."""
@@ -202,26 +199,20 @@ class Gap:
         rise = (self._loss - self._lowest) / scale
         return rise if rise > _RISE and self._loss - self._lowest > self._spread else 0.0
 
-    def judge(self, reports: Collection[GapReport], price: float) -> None:
-        """Take in a round. All ranks give the same arguments, and so decide alike.
-
-        Args:
-            reports: those of all ranks.
-            price: how many times as long a step would take if it waited.
-        """
+    def judge(self, reports: Collection[GapReport]) -> None:
+        """Take in all ranks' reports of a round. All have the same, and so decide alike."""
         steps = math.fsum(report.steps for report in reports)
         rate = max(report.rate for report in reports)
         self._gap = self._gap * _MEMORY**steps + math.fsum(report.gap for report in reports)
         self._steps = self._steps * _MEMORY**steps + steps
         self._trend = self._trend / 2**steps + math.fsum(report.trend for report in reports)
         size, wait = self.size, self.wait
-        limit = _LIMIT * min(max(price, 2), _DEAREST) / 2
-        if not wait.is_on and size > limit * (_AGAIN if wait.length else 1):
+        if not wait.is_on and size > (_LIMIT_AGAIN if wait.length else _LIMIT):
             length = min(max(2 * wait.length, _SHORTEST_WAIT), _LONGEST_WAIT)
             wait = Wait(is_on=True, steps_left=length, length=length, rate=rate)
         if wait.is_on:
             # The reports of the last steps before a wait come during it.
-            has_soared = bool(wait.has_soared) or (size > _SOARING * limit and self._trend > 0)
+            has_soared = bool(wait.has_soared) or (size > _SOARING and self._trend > 0)
             wait = wait._replace(has_soared=has_soared, steps_left=max(wait.steps_left - steps, 0))
             if not wait.steps_left and rate <= wait.rate * (_DECAYED if has_soared else 1.0):
                 wait = Wait(length=wait.length)

@@ -110,13 +110,6 @@ class Steering:
         """The time of a round in the present form."""
         return self.latency + self.form.bits * self._bit_time
 
-    @property
-    def price_of_waiting(self) -> float:
-        """How many times as long a step takes if it waits for its round. Equal on all ranks."""
-        step = max(self.step_times)
-        seconds = self.latency + waiting_bits(step, self._bit_time) * self._bit_time
-        return 1 + seconds / step if step else 1.0
-
     def note_step(self, seconds: float) -> None:
         """The worker has taken a step, and not waited for another rank in that time."""
         self._steps.append(seconds)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import sys
 import threading
 import time
 from collections import defaultdict
@@ -55,7 +54,7 @@ class Scheduler:
 
     def __init__(self) -> None:
         self._path = f"/proc/self/task/{threading.get_native_id()}/schedstat"
-        self._is_known = sys.platform == "linux" and os.path.exists(self._path)
+        self._is_known = os.path.exists(self._path)
         self._background: dict[int, float] = {}  # also of threads that have ended
 
     def read(self) -> Contention:

@@ -124,6 +124,7 @@ class Sharing:
         self._reads = [Reads(model, self._on_read) for model in members(module) if hooked]
         self._last_gradients_kind: Kind | None = None
         self._final: Weights | None = None
+        self._last_mean: Mean | None = None  # a simulated script has no service that keeps it
         for loop in loops:
             loop.before_zero_grad.append(self.hide)  # the training goes on from there
             loop.before_step.append(self._before_step)
@@ -266,9 +267,12 @@ class Sharing:
 
     def _find_mean(self, own: Weights) -> Mean:
         with torch.inference_mode(False):
-            mean = find_mean(self.loop.control, own, self._service and self._service.last)
+            last = self._last_mean if self._service is None else self._service.last
+            mean = find_mean(self.loop.control, own, last)
         if self._service is not None and not self.showing:
             self._service.last = mean
+        elif self._hooked and not self.showing:
+            self._last_mean = mean
         return mean
 
     def mean_tensors(self) -> dict[int, torch.Tensor]:
@@ -317,6 +321,7 @@ class Sharing:
 
     def _before_step(self) -> None:
         self.hide()
+        self._last_mean = None
         if (service := self._service) is not None and not self.loop.method.traits.lockstep:
             service.takes_later_steps = self._keeps_averaging
             new_epoch, self._epoch_began = self._epoch_began, False
@@ -582,7 +587,7 @@ class Sharing:
         """All ranks have the final model, so none can make a request any more. All ranks call."""
         if self._service is not None:
             self._service.stop()
-        self._final = self._service = None
+        self._final = self._service = self._last_mean = None
 
     def restore_edits(self) -> None:
         """Bring back weights that the script has put into the model after its last step, such as
