@@ -16,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 import thinwire as tw
 from thinwire.loop.core._running import running
 from thinwire.loop.shared import _sharing
-from thinwire.methods import _steering
+from thinwire.methods import _gap, _steering
 from thinwire.testing.processes import run_processes
 
 pytestmark = pytest.mark.device(gpus=2)
@@ -114,6 +114,8 @@ def host(rank, size):
     reserved = torch.cuda.max_memory_reserved() + (20 << 20)
     outcomes["local"] = trained("localsgd", every=1000)
     outcomes["roomy"] = trained("continuous", pace="equal")
+    with mock.patch.object(_gap, "_LIMIT", float("inf")):  # these ranks pull apart, and would wait
+        outcomes["without waiting"] = trained("continuous", pace="equal")
     outcomes["paused"] = trained("continuous", pause_at=4, pace="equal")
     with mock.patch.object(_steering, "choose_form", return_value=_steering.RoundForm(0.16, 0.02)):
         outcomes["thin"] = trained("continuous", pace="equal", max_steps=1000)
@@ -165,7 +167,7 @@ def test_the_averaging_adds_no_wait_for_the_gpu(ranks, name):
 
 
 def test_local_steps_dont_wait_for_the_gpu_to_look_for_nan(ranks):
-    assert ranks[1]["roomy"]["waits"] < (STEPS - TIMED) / 2
+    assert ranks[1]["without waiting"]["waits"] < (STEPS - TIMED) / 2
 
 
 def test_a_logged_sum_leaves_the_model_on_the_gpu(ranks):
