@@ -16,7 +16,7 @@ NUMEL, DENSE_ROUND = 256 * 257, 8.0
 """A step takes a second, and a round in 4 bits so many."""
 
 SCRIPT = """
-import json, torch
+import gc, json, torch
 import torch.distributed as dist
 import thinwire as tw
 from thinwire.loop.core._running import running
@@ -39,7 +39,10 @@ def train(rate, steps=120):
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda done: rate(done / steps))
     hook = tw.ddp_hook(model, method="continuous")
     torch.manual_seed(1 + tw.rank())
-    for _ in range(steps):
+    tensors = []
+    for step in range(steps):
+        if step in (40, steps - 1):
+            tensors.append(sum(type(x) is torch.Tensor for x in gc.get_objects()))
         x, noise = torch.randn(2, 256, 256)
         (model(x) - x @ TEACHER - noise).square().mean().backward()
         comm = running[0].comm
@@ -56,7 +59,8 @@ def train(rate, steps=120):
     saved = torch.load(f"{tw.rank()}.pt")
     mean = own[:-256].view(256, 256), own[-256:]
     above = loss_of(*saved.values(), *HELD_OUT) / loss_of(*mean, *HELD_OUT) - 1
-    return {"seconds": seconds, "above": above.item(), "is_kept": saved["weight"].equal(net.weight)}
+    found = {"seconds": seconds, "above": above.item(), "new tensors": tensors[1] - tensors[0]}
+    return found | {"is_kept": saved["weight"].equal(net.weight)}
 
 
 found = {"decays": train(lambda done: (1 - done) ** 2), "constant": train(lambda done: 1.0)}
@@ -76,6 +80,11 @@ def found(tmp_path_factory):
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=900)
     assert done.returncode == 0, done.stdout + done.stderr
     return json.loads((folder / "found-0.json").read_text())
+
+
+def test_no_step_leaves_a_tensor_behind(found):
+    """Each could pin a freed gradient in glibc's heap, which then grew by 150 MB a step."""
+    assert found["decays"]["new tensors"] < 40
 
 
 def test_a_rate_that_has_decayed_leaves_nothing_to_send(found):
