@@ -12,6 +12,7 @@ from __future__ import annotations
 import torch
 
 from thinwire._base.flat import pieces
+from thinwire._base.ring import Ring
 from thinwire.wire.staging import copied_to
 
 _SAMPLES = 1024
@@ -34,32 +35,13 @@ _OUTLIER = 4
 script may have set a few weights after its last step."""
 
 
-class _Ring:
-    """The last rows, in one tensor. A small tensor that is kept from each step would lodge beside
-    a freed gradient, whose memory glibc's heap then can't use again."""
-
-    def __init__(self, length: int):
-        self._length, self._rows_NS = length, torch.empty(0)
-        self.count = 0
-
-    def add(self, row_S: torch.Tensor) -> None:
-        if not self.count:
-            self._rows_NS = row_S.new_empty(self._length, len(row_S))
-        self._rows_NS[self.count % self._length] = row_S
-        self.count += 1
-
-    def rows(self) -> torch.Tensor:
-        """In main memory, with the newest one last."""
-        return self._rows_NS[: self.count].to("cpu").roll(-self.count, 0)
-
-
 class Rest:
     """Follows a sample of one rank's rest. Only `is_negligible` waits for a GPU."""
 
     def __init__(self) -> None:
-        self._samples = _Ring(_REMEMBERED)
+        self._samples = Ring(_REMEMBERED)
         self._gap = 0.0
-        self._measured = _Ring(_RECENT)  # the samples of that gap's steps
+        self._measured = Ring(_RECENT)  # the samples of that gap's steps
 
     def note(self, params_P: torch.Tensor, theta_P: torch.Tensor, gap: float | None) -> None:
         """A step has ended with these weights, and with this `Gap.size` unless it has waited."""
@@ -74,11 +56,11 @@ class Rest:
         """Whether θ may stand for these weights."""
         if self._samples.count < _RECENT or not self._measured.count or params_P.is_meta:
             return False
-        rest_NS = self._samples.rows()
+        rest_NS = self._samples.last(_REMEMBERED).to("cpu")
         size_N = torch.linalg.vector_norm(rest_NS, dim=1)
         has_shrunk = size_N[-1] <= _SHRUNK * size_N.median()
         # A gap grows with the square of the rest.
-        square = float(self._measured.rows().square().sum(1).mean())
+        square = float(self._measured.last(_RECENT).square().sum(1).mean())
         is_cheap = self._gap * size_N[-1] ** 2 <= _MOST_GAP * square
         if not (has_shrunk and is_cheap):  # also for NaN
             return False

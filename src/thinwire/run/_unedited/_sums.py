@@ -16,16 +16,16 @@ from __future__ import annotations
 
 import sys
 import weakref
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
-from itertools import islice
 from typing import Any, NamedTuple
 
 import torch
 
 from thinwire._backend import estimates
 from thinwire._backend.estimates import GATHER, Parts, Repeats, StandIn
+from thinwire._base.ring import Ring
 from thinwire.loop.interface import (
     AbstractHook,
     Collective,
@@ -297,8 +297,7 @@ class Sums:
         self._hook: Callable[[], AbstractHook | None] = lambda: None
         self._step = 0
         self._has_next_batch = False  # which no forward pass has used yet
-        self._losses: deque[torch.Tensor] = deque(maxlen=_KEPT_LOSSES)
-        self._num_losses = 0
+        self._losses = Ring(_KEPT_LOSSES)
         self._lines: dict[object, Line] = {}
         self._calls_in_pass: Counter[object] = Counter()
         observer.batch.listen(Listener.GOING_ON, self._on_batch)
@@ -342,8 +341,7 @@ class Sums:
             self._step = hook.loops[0].steps + 1
 
     def _on_loss(self, loss: torch.Tensor) -> None:
-        self._losses.append(loss.to(torch.float32, copy=True).reshape(()))
-        self._num_losses += 1
+        self._losses.add(getattr(loss, "_local_tensor", loss).reshape(()))  # also of a DTensor
 
     def _on_collective(self, make_call: Callable[[Collective], Any], call: Collective) -> Any:
         sizes = [value.numel() for value in call.arguments if isinstance(value, torch.Tensor)]
@@ -371,13 +369,12 @@ class Sums:
         )
 
     def _take_losses(self, line: Line) -> _Losses | None:
-        number = self._num_losses - line.num_losses
-        line.num_losses = self._num_losses
+        number = self._losses.count - line.num_losses
+        line.num_losses = self._losses.count
         if not number:
             return None
-        last = self._losses[-1]
-        newest_first = [loss.to(last.device) for loss in islice(reversed(self._losses), number)]
-        values = torch.stack([newest_first[-1], last, torch.stack(newest_first).sum()])
+        losses = self._losses.last(number)
+        values = torch.stack([losses[0], losses[-1], losses.sum()])
         # They are read only after the collective's own input, which follows them on the GPU.
         return _Losses(values.to("cpu", non_blocking=True), number)
 
