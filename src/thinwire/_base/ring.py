@@ -35,7 +35,8 @@ class Ring:
                 shape = self._length, *row.shape
                 self._rows = torch.empty(shape, dtype=torch.float32, device=row.device)
         self._rows = self._rows.to(row.device)
-        self._rows[self.count % self._length] = row
+        row = getattr(row, "_local_tensor", row)  # of a DTensor
+        self._rows[self.count % self._length] = row.detach()
         self.count += 1
 
     def last(self, number: int) -> torch.Tensor:

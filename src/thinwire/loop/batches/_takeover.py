@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 
+from thinwire._base.ring import Ring
 from thinwire.loop.batches._loss_kind import LossKind
 from thinwire.loop.batches._passes import GlobalBatch
 
@@ -81,7 +82,8 @@ class GrownLoss:
         self.has_trainers_divisor = False
         self._known = known
         self._by_size = LossKind()
-        self._before: deque[tuple[int, torch.Tensor]] = deque(maxlen=_COMPARED)
+        self._sizes_before: deque[int] = deque(maxlen=_COMPARED)
+        self._losses_before = Ring(_COMPARED)
         self._last: GlobalBatch | None = None
         self._counted_at: int | None = None
         self._has_divisor = False
@@ -115,16 +117,17 @@ class GrownLoss:
         if global_batch is self._last or not global_batch.is_full:
             return
         self._last = global_batch
-        if not global_batch.is_taken_over:
-            self._before.append((global_batch.sizes[rank], loss))
-        elif self._before and self._by_size.kind is None:
+        if not (global_batch.is_taken_over or self._losses):
+            self._sizes_before.append(global_batch.sizes[rank])
+            self._losses_before.add(loss.reshape(()))
+        elif global_batch.is_taken_over and self._sizes_before and self._by_size.kind is None:
             self._compare(global_batch.sizes[rank], abs(float(loss)))
 
     def _compare(self, size: int, loss: float) -> None:
-        if not self._losses:
-            self._largest_before = max(abs(float(earlier)) for _, earlier in self._before)
-        earlier_size, earlier_loss = self._before.pop()  # the nearest in time first
-        earlier = abs(float(earlier_loss))
+        before = self._losses_before.last(_COMPARED).abs().tolist()
+        self._largest_before = max(before)
+        earlier_size = self._sizes_before.pop()  # the nearest in time first
+        earlier = before[len(self._sizes_before)]
         self._by_size.add([earlier_size, size], [earlier, loss])
         self._losses.append(loss)
         self._if_mean += earlier

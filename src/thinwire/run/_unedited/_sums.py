@@ -341,7 +341,7 @@ class Sums:
             self._step = hook.loops[0].steps + 1
 
     def _on_loss(self, loss: torch.Tensor) -> None:
-        self._losses.add(getattr(loss, "_local_tensor", loss).reshape(()))  # also of a DTensor
+        self._losses.add(loss.reshape(()))
 
     def _on_collective(self, make_call: Callable[[Collective], Any], call: Collective) -> Any:
         sizes = [value.numel() for value in call.arguments if isinstance(value, torch.Tensor)]
