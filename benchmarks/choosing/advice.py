@@ -6,7 +6,7 @@ Each workload trains at half, once and twice DDP's best learning rate, with equa
 warm-up and a cosine decay. The machines are simulated. Finished runs are kept in
 benchmarks/results/advice.jsonl with thinwire's version.
 
-DDP's best rate is found on seed 0. The limits of the gap were chosen on seeds 1 and 2.
+DDP's best rate is found on seed 0. The limits of the gap were chosen on seeds 1, 2, 6 and 7.
 
 `make bench` leaves this script out: its runs are stored.
 """

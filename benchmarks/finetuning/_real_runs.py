@@ -1,4 +1,4 @@
-"""The single runs of real_models.py: a script on two hosts of one core each, in six ways."""
+"""The single runs of real_models.py: a script on two hosts of one core each, in five ways."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from common._code import ROOT, compile_kernels, measured_code, released_source
+from common._code import ROOT, compile_kernels, measured_code
 from common._hosts import await_end, await_idle_cores, invitation_in
 from common._quota import at_half_speed
 from common._stored_rows import Row
@@ -32,8 +32,7 @@ class Run(NamedTuple):
 
     Args:
         model: "lora", "full" or "resnet".
-        way: "auto", "before" for the `auto` of 0.10.0, "ddp", "torchft", "alone", or "apart" for
-            two hosts that exchange nothing.
+        way: "auto", "ddp", "torchft", "alone", or "apart" for two hosts that exchange nothing.
         steps: of each rank under DDP.
         batch: of each rank.
         seed: of the first weights and of the data's order.
@@ -57,13 +56,13 @@ class Run(NamedTuple):
 
     @property
     def has_thinwire(self) -> bool:
-        return self.way in ("auto", "before")
+        return self.way == "auto"
 
 
 def make(run: Run, data: Path, log: Path) -> Row:
     """Train on idle cores. The output goes to `log`, in a folder for this benchmark's files."""
     code = measured_code()
-    source = released_source(log.parent) if run.way == "before" else ROOT / "src"
+    source = ROOT / "src"
     compile_kernels(source)
     await_idle_cores()
     hosts = 1 if run.way == "alone" else 2

@@ -13,7 +13,6 @@ WAYS = {
     "alone": "one host",
     "ddp": "DDP",
     "torchft": "torchft",
-    "before": "release 0.10.0",
     "auto": "`thinwire run`",
 }
 
@@ -60,10 +59,10 @@ class Contest(NamedTuple):
 
 def overview(contests: Sequence[Contest]) -> str:
     """The mean seconds of each way, with the soonest in bold, and what the default gains."""
-    rows, ways = [], {way: name for way, name in WAYS.items() if way != "before"}
+    rows = []
     for contest in contests:
-        seconds = {x: round(fmean(contest.seconds(x))) for x in ways if x in contest.ways}
-        row = {"seconds": contest.title} | dict.fromkeys(ways.values(), "")
+        seconds = {x: round(fmean(contest.seconds(x))) for x in contest.ways}
+        row = {"seconds": contest.title} | dict.fromkeys(WAYS.values(), "")
         for way, took in seconds.items():
             row[WAYS[way]] = f"**{took:,}**" if took == min(seconds.values()) else f"{took:,}"
         row["its loss beside DDP's"] = f"{fmean(contest.above_ddp('auto')):+z.1f} %"

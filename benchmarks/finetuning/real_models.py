@@ -6,8 +6,8 @@
 
 An unedited script fine-tunes distilgpt2, with LoRA or whole, and another one trains ResNet-18 on
 CIFAR-10. They run on the faster host alone, under `thinwire run --hosts 2`, and under its peers:
-DDP, torchft's streaming DiLoCo and release 0.10.0. Runs in --out are not repeated. real_models.md
-has the method and the results.
+DDP and torchft's streaming DiLoCo. Runs in --out are not repeated. real_models.md has the method
+and the results.
 
 `make bench` leaves this script out: it needs arguments.
 """
@@ -40,6 +40,7 @@ PERIODS = (100, 40, 20)
 LENGTHS = (0.75, 0.5, 0.25)
 """Of one host's shorter trainings, each with its own schedule, as parts of the whole one."""
 SPREAD_SEEDS = (1, 2, 3)
+HOSTS = {False: "equal hosts", True: "uneven hosts"}
 
 Get = Callable[[Run], Row]
 
@@ -72,7 +73,7 @@ FULL = Training(
 RESNET = Training(
     "ResNet-18",
     Run("resnet", "", steps=390, batch=64, seed=0, link="100mbit", held_out=5000),
-    unevens=(True,),
+    unevens=(False, True),
     seeds=(1,),
     few_steps=16,
 )
@@ -95,15 +96,17 @@ def torchfts_period(get: Get) -> int:
 
 def seconds_to(loss: float, alone: Run, get: Get) -> float:
     """How long one host trains for this loss. One below its whole training's earns nothing."""
-    longer = get(alone)
-    if loss <= longer["loss"]:
-        return longer["seconds"]
+    whole = get(alone)
+    if loss <= whole["loss"]:
+        return whole["seconds"]
+    longer, lower = 1.0, whole["loss"]
     for length in LENGTHS:
-        shorter = get(alone._replace(steps=round(length * alone.steps)))
-        if loss <= shorter["loss"]:
-            part = (loss - longer["loss"]) / (shorter["loss"] - longer["loss"])
-            return longer["seconds"] + part * (shorter["seconds"] - longer["seconds"])
-        longer = shorter
+        # Only its loss counts, since it doesn't run in turns with the timed ways.
+        higher = get(alone._replace(steps=round(length * alone.steps)))["loss"]
+        if loss <= higher:
+            part = (loss - lower) / (higher - lower)
+            return whole["seconds"] * (longer + part * (length - longer))
+        longer, lower = length, higher
     return math.nan
 
 
@@ -116,7 +119,6 @@ def contest(training: Training, seed: int, uneven: bool, get: Get) -> dict[str, 
     if training is LORA:
         found["torchft"] = get(run._replace(way="torchft", period=torchfts_period(get)))
     if training is FULL:
-        found["before"] = get(run._replace(way="before"))
         # The link is busy for most of one round. With more rounds, torchft would wait for it.
         found["torchft"] = get(run._replace(way="torchft", period=run.steps))
     else:
@@ -138,8 +140,7 @@ def contests(training: Training, get: Get) -> list[Contest]:
     for seed in training.seeds:
         for uneven in training.unevens:
             found[uneven].append(contest(training, seed, uneven, get))
-    hosts = {False: "equal hosts", True: "uneven hosts"}
-    return [Contest(f"{training.title}, {hosts[uneven]}", each) for uneven, each in found.items()]
+    return [Contest(f"{training.title}, {HOSTS[uneven]}", each) for uneven, each in found.items()]
 
 
 def spread_of_ddp(get: Get) -> list[Row]:

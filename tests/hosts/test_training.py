@@ -144,6 +144,33 @@ def test_plain_ddp_trains_and_the_store_is_on_loopback_only(pc):
     assert (a.folder / "record" / "record.jsonl").exists()
 
 
+COUNTING = """
+import gc, torch, torch.distributed as dist
+from torch.utils.data import DataLoader, DistributedSampler
+
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+data, counts = torch.randn(60 * 16, 4), []
+for step, x in enumerate(DataLoader(data, 8, sampler=DistributedSampler(data))):
+    optimizer.zero_grad()
+    model(x).square().mean().backward()
+    optimizer.step()
+    if step in (12, 59):
+        counts.append(sum(type(x) is torch.Tensor for x in gc.get_objects()))
+print("new tensors:", counts[1] - counts[0])
+"""
+
+
+def test_no_step_leaves_a_tensor_behind(pc):
+    """`_base/ring.py` says what that would cost."""
+    a, b = pc("a", torch=True), pc("b", torch=True)
+    a.write({"t.py": COUNTING})
+    b.join(a.host("--method", "ssgd", "t.py"))
+    a.ends_with(0)
+    assert int(a.wait_for(r"new tensors: (-?\d+)")[1]) < 12
+
+
 CAUSE_FIRST = """
 import os, sys, time, types
 

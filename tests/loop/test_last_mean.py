@@ -83,7 +83,7 @@ def found(tmp_path_factory):
 
 
 def test_no_step_leaves_a_tensor_behind(found):
-    """Each could pin a freed gradient in glibc's heap, which then grew by 150 MB a step."""
+    """`_base/ring.py` says what that would cost."""
     assert found["decays"]["new tensors"] < 40
 
 
