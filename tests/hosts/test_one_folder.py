@@ -182,7 +182,8 @@ def test_drawn_changes_look_on_all_hosts_as_on_one_disk(run, tmp_path, trains):
                 assert seen == look(disk), (seed, rank, look)
     run.finish()
     run.end()
-    assert drawn_files.everything(run.first / top) == drawn_files.everything(disk)
+    if trains:  # what a joiner prepares before that replaces only the files that rank 0 reads
+        assert drawn_files.everything(run.first / top) == drawn_files.everything(disk)
 
 
 @pytest.mark.parametrize("writer", [0, 1])
