@@ -98,12 +98,14 @@ def test_the_plan_charges_them_alike():
 
 
 def test_every_charged_kind_is_known():
-    further = {"factor_work": [2], "round_work": ["int8"], "widen_work": ["int8"]}
+    at_memory_rate = {"round_work": ["int8"], "widen_work": ["int8"], "offer_work": ["signs", 1]}
+    at_memory_rate |= {"sum_work": [2], "pack_work": [100]}
+    further = {"factor_work": [2], **at_memory_rate}
     made: dict[str, Work] = {
         name: make(1000, *further.get(name, []))
         for name, make in vars(cost).items()
         if name.endswith("_work") and callable(make)
     }
-    assert made.pop("round_work").kind == made.pop("widen_work").kind == ""  # at `memory_rate`
+    assert {made.pop(name).kind for name in at_memory_rate} == {""}
     kinds: list[Any] = [work.kind for work in made.values()]
     assert sorted([*kinds, "step"]) == sorted(KERNELS)

@@ -53,6 +53,7 @@ class Curve:
         accuracies: on the test data, 0..1.
         diverged: whether later losses were infinite or no number.
         whole: whether it has all the steps that were asked for.
+        times: the training's own virtual seconds; empty if it had not the plan's model and batch.
     """
 
     label: str
@@ -61,6 +62,7 @@ class Curve:
     accuracies: tuple[float, ...]
     diverged: bool = False
     whole: bool = True
+    times: tuple[float, ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -216,6 +218,9 @@ def judge(
         curve = curves.get(trained_as(row))
         if curve and len(curve.steps) > 1:
             times = tuple(row.step_time * step for step in curve.steps)
+            if row.lossy and curve.times:
+                # No plan knows that a training's steps will wait for their rounds.
+                times = tuple(map(max, times, curve.times))
             found.append(Learned(row=row, curve=curve, times=times))
         elif curve and curve.diverged:
             notes.append(f"{row.label}: its loss was infinite or NaN from the start.")

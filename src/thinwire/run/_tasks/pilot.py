@@ -125,6 +125,9 @@ def run_pilot(request: Piloting, plan: Plan, best: int) -> Pilot:
     trained = train_pilot(replace(request, methods=(MethodSpec(name=BASELINE), *specs)))
     if plan.chosen and plan.chosen.without:
         notes.append("The advice is not among these: a pilot trains on all machines.")
+    curves = trained.curves
+    if (job.name, job.batch) != (model_of(request.task), trained.batch):
+        curves = {label: replace(curve, times=()) for label, curve in curves.items()}
     if job.name != model_of(request.task):
         own = format_count(table_of_task(load_task(request.task, request.data)).num_params)
         notes.append(
@@ -138,7 +141,7 @@ def run_pilot(request: Piloting, plan: Plan, best: int) -> Pilot:
         "fall behind later. `thinwire compare` trains to the end.",
         f"All curves: thinwire report {trained.folder}",
     ]
-    return judge(plan, rows, trained.curves, notes, task=request.task, steps=trained.steps,
+    return judge(plan, rows, curves, notes, task=request.task, steps=trained.steps,
                  batch=trained.batch, seed=request.seed, folder=str(trained.folder),
                  stopped=trained.stopped)  # fmt: skip
 
@@ -247,7 +250,8 @@ def _curve(run: RunRecord, jobs: Sequence[Job]) -> Curve:
     job = next(job for job in jobs if job.label == run.start.label)
     each = job.train.batch * len(job.placement)
     points = [(line.samples / each, line.loss, line.accuracy) for line in run.evals]
-    return curve_of_points(run.start.label, points, whole=run.status == "ok")
+    curve = curve_of_points(run.start.label, points, whole=run.status == "ok")
+    return replace(curve, times=tuple(line.time for line in run.evals[: len(curve.steps)]))
 
 
 def _notes(request: Piloting, train: TrainSettings) -> list[str]:
