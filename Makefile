@@ -1,4 +1,4 @@
-# Every target installs what it needs into .venv first, once; `make PYTHON=python3.12` names another Python.
+# Every target installs what it needs into .venv first, once; `make PYTHON=python3.15` names another Python.
 PYTHON ?= python3
 VENV := .venv
 WINE ?= build/wine
@@ -147,7 +147,7 @@ clean: ## remove what the other targets made, run folders excepted
 
 # pip installs the pins, then the package itself, editable and with nothing fetched for its build.
 $(RUNTIME): requirements.txt pyproject.toml
-	@$(PYTHON) -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 16) and "The pinned versions need Python 3.11 to 3.15: make PYTHON=python3.11 ...")'
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info[:2] != (3, 15) and "The pinned versions need Python 3.15: make PYTHON=python3.15 ...")'
 	$(PYTHON) -m venv $(VENV)
 	@if $(WANTS_CPU); then $(INSTALL_CPU) --retries 0 --timeout 5 torch || echo "The CPU build of torch is not available: installing the default build."; fi
 	$(PIP) install -r requirements.txt

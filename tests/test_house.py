@@ -119,15 +119,8 @@ def requirements(texts: list[str]) -> list[str]:
     return sorted(re.split(r"[\s<>=!~\[;]", text)[0].lower() for text in texts)
 
 
-def pins(python: str) -> dict[str, str]:
-    """What the requirements files pin for a version of Python."""
-    marker = pytest.importorskip("packaging.markers").Marker
-    lines = PINS.splitlines()
-    kept = [line.partition(";") for line in lines if line and not line.startswith("#")]
-    facts = {"python_version": python}
-    return dict(
-        pin.split("==") for pin, _, when in kept if not when or marker(when).evaluate(facts)
-    )
+def pins() -> dict[str, str]:
+    return dict(line.split("==") for line in PINS.splitlines() if line and line[0] != "#")
 
 
 def test_every_name_that_a_package_declares_can_be_imported():
@@ -251,18 +244,16 @@ def test_tests_and_benchmarks_need_no_more_than_the_installed_extras():
     assert sorted(extra) == []
 
 
-@pytest.mark.parametrize("python", ["3.11", "3.15"])
-def test_requirements_pin_every_dependency_exactly(python: str):
-    pinned = pins(python)
+def test_requirements_pin_every_dependency_exactly():
+    pinned = pins()
     for name in requirements(INSTALLED):
         assert re.fullmatch(r"[0-9][0-9a-z.]*", pinned.get(name, "")), name
     assert "://" not in PINS
 
 
-@pytest.mark.parametrize("python", ["3.11", "3.15"])
-def test_pins_lie_above_the_floors_and_below_the_ceilings(python: str):
+def test_pins_lie_above_the_floors_and_below_the_ceilings():
     specifiers = pytest.importorskip("packaging.requirements")
-    pinned = pins(python)
+    pinned = pins()
     for text in INSTALLED:
         wanted = specifiers.Requirement(text)
         assert wanted.specifier.contains(pinned[wanted.name]), text

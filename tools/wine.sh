@@ -17,16 +17,17 @@ done
 here=$PWD
 mkdir -p "$1" && cd "$1" && shift
 
-[ -e py/python.exe ] || micromamba create -y -q -p "$PWD/py" --platform win-64 -c conda-forge python=3.11
+# conda-forge has no Python 3.15 for Windows yet.
+[ -e py/python.exe ] || micromamba create -y -q -p "$PWD/py" --platform win-64 -c conda-forge python=3.14
 
 # pip reads markers as for Linux, so it gets the whole list and resolves nothing.
 not_needed='uvloop|amdsmi|zeus|nvidia-ml-py|bitsandbytes|schedulefree|pyright|nodeenv|ruff|uv|tensorboard.*'
-{ cat "$root"/requirements{,-dev}.txt | grep -E '^[a-z]' | grep -Ev "^($not_needed)=="; echo colorama; echo tzdata; } > wanted.txt
+{ cat "$root"/requirements{,-dev}.txt | grep -E '^[a-z]' | grep -Ev "^($not_needed)=="; echo colorama; } > wanted.txt
 if ! cmp -s wanted.txt installed.txt; then
     touch installed.txt
     grep -vxFf installed.txt wanted.txt > missing.txt || true
     "$python" -m pip install -q --upgrade --no-compile --no-deps --only-binary=:all: \
-        --target py/Lib/site-packages --platform win_amd64 --python-version 3.11 -r missing.txt
+        --target py/Lib/site-packages --platform win_amd64 --python-version 3.14 -r missing.txt
     cp wanted.txt installed.txt
 fi
 echo "Z:$root/src" > py/Lib/site-packages/thinwire.pth

@@ -22,10 +22,10 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - python: "3.11"
-            command: .ci/run
           - python: "3.15"
-            command: make test
+            command: .ci/run
+          - python: "3.11"
+            command: make test-old-share
     steps:
       - uses: actions/checkout@v5
         with:
@@ -60,7 +60,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: python -m pip install -r requirements.txt -c requirements-dev.txt pytest pytest-timeout .
       - name: Train with a joiner, and compare the weights with those of one PC
         run: python -m pytest tests/test_install.py::test_share_and_join_train_from_a_fresh_wheel

@@ -30,7 +30,7 @@ CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "thinwi
 COMPILER = os.environ.get("CXX", "g++")
 
 # The stand-in uses torch's internal C++ interfaces, which change between releases.
-TORCH, CUDA = "2.14", "13"
+TORCH, CUDA = "2.16", "13"
 OLDEST_GCC = 12
 # NVIDIA's wheel lacks the headers in crt/, which Triton's has.
 HEADERS = (

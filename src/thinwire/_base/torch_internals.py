@@ -96,7 +96,7 @@ def lacks(path: str, consequence: str) -> str:
     path = path.removeprefix("torch.")
     return (
         f"torch {torch.__version__} has no torch.{path}, so {consequence}. Update thinwire, or "
-        "install torch 2.14"
+        "install torch 2.16"
     )
 
 

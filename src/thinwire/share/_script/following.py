@@ -526,4 +526,5 @@ def _digest(tensor: torch.Tensor) -> torch.Tensor:
 
 @functools.cache
 def _factors() -> torch.Tensor:
-    return torch.from_numpy(np.random.RandomState(0).randint(0, 1 << 31, _BLOCK // 2, np.int32) | 1)
+    drawn = np.random.RandomState(0).randint(0, 1 << 31, _BLOCK // 2, dtype=np.dtype("int32"))
+    return torch.from_numpy(drawn | 1)

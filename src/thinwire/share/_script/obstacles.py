@@ -24,7 +24,7 @@ def obstacle_in_torch(
     for path in paths:
         if find(path) is None:
             reason = f"torch {torch.__version__} has no torch.{path}"
-            return kind(reason, "A newer thinwire, or torch 2.14, would help")
+            return kind(reason, "A newer thinwire, or torch 2.16, would help")
     return None
 
 
