@@ -115,7 +115,9 @@ draw("step 2 of 100"); print(" done"); in_other_process("print(end='saving')"); 
 def test_nested_bars_keep_their_rows(shown):
     pytest.importorskip("tqdm")
     code = """
-from tqdm import trange
+import threading
+from tqdm import tqdm, trange
+tqdm.set_lock(threading.RLock())  # its own is a semaphore, which `os._exit` would leak
 style = dict(mininterval=0, bar_format="{desc} {n}")
 for epoch in trange(2, desc="epoch", **style):
     for batch in trange(3, desc="batch", leave=False, **style):

@@ -74,8 +74,8 @@ def _row(group: Sequence[File], names: list[str]) -> tuple[str, str]:
     """`names` are those of all files, in order."""
     if len(group) == 1:
         return printable(group[0].name, lines=False), format_size(group[0].size)
-    common = posixpath.commonprefix([file.name for file in group])
-    name = common[: common.rfind("/") + 1]
+    folder = posixpath.commonpath({posixpath.dirname(file.name) for file in group})
+    name = f"{folder}/" if folder else ""
     # "0" is the letter after "/", so all names in this folder lie between the two.
     inside = bisect.bisect_left(names, f"{name[:-1]}0") - bisect.bisect_left(names, name)
     if not name or inside > len(group):

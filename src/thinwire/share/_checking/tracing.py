@@ -42,7 +42,7 @@ class Operation:
     """One call of a function.
 
     Attributes:
-        place: Equal for the same line, reached by the same callers.
+        place: Equal for the same function on the same line, reached by the same callers.
         name: Without underscores at its ends, so `mul_` and `__mul__` are "mul".
         args: With a `Ref` or `Other` for each tensor.
         base: If the call has written into a view, that view's base before and after it.
@@ -113,7 +113,8 @@ class Trace(TorchFunctionMode):
         is_written = name == "setitem" or (result is args[0] if args else False)
         base = view_base(results[0]) if results and is_written else None
         operation = Operation(
-            place=_place_of(frame),
+            # From Python 3.13 on, one instruction of `if x == 3` compares and reads the result.
+            place=hash((_place_of(frame), name)),
             name=name,
             args=described,
             kwargs=options,
