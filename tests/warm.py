@@ -542,7 +542,7 @@ def _run(words: list[str], main: ModuleType, has_safe_path: bool) -> None:
         return
     sys.argv = words
     sys.path.insert(0, str(Path(what).resolve().parent))
-    names["__file__"] = what
+    names["__file__"] = os.path.abspath(what)
     names["__cached__"] = None
     exec(compile(Path(what).read_bytes(), what, "exec", dont_inherit=True), names)
 

@@ -9,7 +9,7 @@ import pytest
 import standin
 import torch
 import torch.distributed as dist
-from gpus import become_host
+from gpus import become_host, take_workspaces
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -104,8 +104,7 @@ def with_habits():
 def host(rank, size):
     warnings.simplefilter("ignore")
     become_host(rank)
-    # cuBLAS takes a workspace for each thread that multiplies, which is no part of the figures.
-    nn.Linear(4, 4, bias=False).cuda()(torch.ones(2, 4).cuda()).sum().backward()
+    take_workspaces()
     dist.init_process_group("nccl")
     outcomes = {"ddp": trained(None)}
     torch.cuda.empty_cache()

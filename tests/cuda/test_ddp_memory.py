@@ -8,7 +8,7 @@ import warnings
 import pytest
 import torch
 import torch.distributed as dist
-from gpus import become_host
+from gpus import become_host, take_workspaces
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -55,8 +55,7 @@ def fine_tuned(method):
 def host(rank, size, method):
     warnings.simplefilter("ignore")
     become_host(rank)
-    # cuBLAS takes a workspace for each thread that multiplies, which is no part of the figures.
-    nn.Linear(4, 4, bias=False).cuda()(torch.ones(2, 4).cuda()).sum().backward()
+    take_workspaces()
     dist.init_process_group("nccl")
     return fine_tuned(method)
 

@@ -77,8 +77,9 @@ def save(net, name):
     torch.save(torch.cat([x.detach().flatten() for x in net.parameters()]).cpu(), name)
 track = lambda net: save(net, "start.pt")
 {LOOP}
-torch.manual_seed(0)
-save(train(torch.float16, samples=16, workers=1), sys.argv[1])
+if __name__ == "__main__":
+    torch.manual_seed(0)
+    save(train(torch.float16, samples=16, workers=1), sys.argv[1])
 """
 
 

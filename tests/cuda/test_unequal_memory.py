@@ -7,7 +7,7 @@ import warnings
 import pytest
 import torch
 import torch.distributed as dist
-from gpus import become_host
+from gpus import become_host, take_workspaces
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
@@ -93,8 +93,7 @@ CASES = {
 def host(rank, size):
     warnings.simplefilter("ignore")
     become_host(rank)
-    # cuBLAS takes a workspace for each thread that multiplies, which is no part of the figures.
-    nn.Linear(4, 4).cuda()(torch.ones(2, 4).cuda()).sum().backward()
+    take_workspaces()
     dist.init_process_group("nccl")
     return {name: trained(*case) for name, case in CASES.items()}
 
@@ -114,7 +113,7 @@ def survivor(rank, size, room):
     """This rank's last batch size, and why it takes over no samples."""
     warnings.simplefilter("ignore")
     become_host(rank)
-    nn.Linear(4, 4).cuda()(torch.ones(2, 4).cuda()).sum().backward()
+    take_workspaces()
     allow_lost_hosts(Decider(lambda: True, lambda *_: None))
     dist.init_process_group("gloo")
     data = torch.randn(2 * BATCH * STEPS, LONGEST, 4, generator=torch.Generator().manual_seed(0))

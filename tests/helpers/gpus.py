@@ -55,6 +55,17 @@ def become_host(rank: int) -> None:
     os.environ["CUDA_VISIBLE_DEVICES"] = visible_gpus()[rank]
 
 
+def take_workspaces() -> None:
+    """Before the first product: cuBLAS's workspaces are taken for good, so no later peak has them.
+
+    There is one for each thread that multiplies. By default, torch takes one for each product.
+    """
+    import torch
+
+    os.environ["TORCH_CUBLAS_WORKSPACE_CACHE"] = "1"
+    torch.nn.Linear(4, 4).cuda()(torch.ones(2, 4).cuda()).sum().backward()
+
+
 def visible_gpus() -> list[str]:
     """The present test's GPUs, as words for CUDA_VISIBLE_DEVICES."""
     if visible := os.environ.get("CUDA_VISIBLE_DEVICES"):
