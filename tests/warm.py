@@ -30,6 +30,7 @@ import gc
 import importlib
 import io
 import json
+import linecache
 import locale
 import os
 import pkgutil
@@ -538,12 +539,14 @@ def _run(words: list[str], main: ModuleType, has_safe_path: bool) -> None:
         sys.argv = ["-c", *rest[1:]]
         if not has_safe_path:
             sys.path.insert(0, "")
-        exec(compile(rest[0], "<string>", "exec", dont_inherit=True), names)
+        code = compile(rest[0], "<string>", "exec", dont_inherit=True)
+        if register := getattr(linecache, "_register_code", None):  # tracebacks show its lines
+            register(code, rest[0], "<string>")
+        exec(code, names)
         return
     sys.argv = words
     sys.path.insert(0, str(Path(what).resolve().parent))
     names["__file__"] = os.path.abspath(what)
-    names["__cached__"] = None
     exec(compile(Path(what).read_bytes(), what, "exec", dont_inherit=True), names)
 
 

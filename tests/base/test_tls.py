@@ -11,6 +11,7 @@ import pytest
 import thinwire
 from thinwire._base import tls
 from thinwire.wire import keys
+from thinwire.wire._encrypted import own_identity
 
 
 @pytest.fixture(params=["before thinwire's import", "after it"])
@@ -44,3 +45,23 @@ def test_no_file_makes_a_context_in_another_way():
         text = file.read_text("utf-8")
         assert "SSLContext(" not in text, file
         assert "create_default_context" not in text, file
+
+
+def connected():
+    """Both ends of a connection with TLS."""
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as pool:
+        caller = socket.create_connection(listener.getsockname())
+        answer = pool.submit(own_identity()[0].wrap_socket, listener.accept()[0], server_side=True)
+        return keys.pinning_tls().wrap_socket(caller), answer.result()
+
+
+def test_a_broken_connection_leaves_the_threads_other_ones_alone():
+    (broken, gone), (healthy, peer) = connected(), connected()
+    gone.close()
+    with broken, pytest.raises(OSError):  # noqa: PT012
+        while True:
+            broken.send(b"x")
+    with healthy, peer:
+        healthy.settimeout(0.01)
+        with pytest.raises(TimeoutError):
+            healthy.recv(1)

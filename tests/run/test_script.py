@@ -354,7 +354,8 @@ unclosed.write("written " * len(list(sampler)))
 model = Net(4, 1)
 optimizer = torch.optim.AdamW(model.parameters())
 with tw.distribute(model, optimizer):
-    for x in torch.utils.data.DataLoader(torch.randn(8, 4), batch_size=4, num_workers=1):
+    workers = dict(num_workers=1, multiprocessing_context="fork")  # this script has no guard
+    for x in torch.utils.data.DataLoader(torch.randn(8, 4), batch_size=4, **workers):
         optimizer.zero_grad()
         model(x).sum().backward()
         optimizer.step()

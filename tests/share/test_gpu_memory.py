@@ -155,7 +155,8 @@ def test_a_joiner_stops_its_loaders_workers_and_the_first_host_keeps_its_own(sha
     script = """
         import multiprocessing, pathlib, psutil, time
         loader = torch.utils.data.DataLoader(
-            torch.randn(80, 8), 8, num_workers=2, persistent_workers=True
+            torch.randn(80, 8), 8, num_workers=2, persistent_workers=True,
+            multiprocessing_context="fork",  # this script has no guard
         )
         batches = iter(loader)
         pids = " ".join(str(child.pid) for child in multiprocessing.active_children())

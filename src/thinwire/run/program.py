@@ -215,7 +215,11 @@ def _begin_path_with(folder: str) -> None:
 def _new_main(**names: object) -> dict[str, Any]:
     """Replace `__main__` by an empty module. Returns its names."""
     main = sys.modules["__main__"] = ModuleType("__main__")
-    vars(main).update(names, __builtins__=builtins, __annotations__={})
+    vars(main).update(names, __builtins__=builtins)
+    if sys.version_info < (3, 14):
+        vars(main)["__annotations__"] = {}
+    if sys.version_info < (3, 15) and "__file__" in names:
+        vars(main)["__cached__"] = None
     return vars(main)
 
 
@@ -223,7 +227,7 @@ def _run_file(path: str) -> None:
     file = os.path.join(os.getcwd(), path)
     code = compile(Path(file).read_bytes(), file, "exec", dont_inherit=True)
     loader = SourceFileLoader("__main__", file)
-    exec(code, _new_main(__file__=file, __cached__=None, __loader__=loader))
+    exec(code, _new_main(__file__=file, __loader__=loader))
 
 
 def _run_notebook(path: str) -> None:

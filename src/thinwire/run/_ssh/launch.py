@@ -471,7 +471,7 @@ class _Launch:
         if alive:
             names = ", ".join(remote.machine.name for remote in alive)
             self._printer.say(f"ending {names}")
-        for remote in alive:
+        for remote in self._remotes:  # an ended one's pipe would fail when it is collected
             assert remote.process.stdin is not None
             with contextlib.suppress(OSError):
                 remote.process.stdin.close()
