@@ -79,7 +79,7 @@ for module, names in {
     socket: "TCP_INFO TCP_KEEPIDLE TCP_USER_TIMEOUT",
 }.items():
     for name in names.split():
-        delattr(module, name)
+        vars(module).pop(name, None)  # some builds for Linux lack it too
 
 def absent(path):
     if str(path).startswith(("/proc", "/sys")):

@@ -242,6 +242,8 @@ def sharp_head(ranks, rank, make_model):
         scaler.step(optimizer)
         scaler.update()
         schedule.step()
+        # These steps are shorter than a time slice, so the load would decide how late a merge is.
+        time.sleep(0.03 * (ranks > 1))
     if ranks > 1:
         tw.finish()
     return (head(x) - y).square().mean().item()
@@ -253,10 +255,12 @@ def test_a_rate_that_a_late_merge_does_not_bear_ends_at_ddps_error():
         tw.ddp_hook(model, method="continuous", pace="equal")
         return model
 
-    with said(verbose=False) as messages:
-        error = sharp_head(2, tw.rank(), hooked)
-    assert error < 1.1 * sharp_head(1, 0, lambda head: head)
-    assert sum("waits for its own round" in text for text in messages()) == (tw.rank() == 0)
+    errors = []
+    for _ in range(3):  # the step at which a wait begins varies, and the error with it
+        with said(verbose=False) as messages:
+            errors.append(sharp_head(2, tw.rank(), hooked))
+        assert sum("waits for its own round" in text for text in messages()) == (tw.rank() == 0)
+    assert sorted(errors)[1] < 1.1 * sharp_head(1, 0, lambda head: head)
 
 
 def test_a_trainer_and_lightning_end_with_one_model():

@@ -41,9 +41,7 @@ def _begin(plain: Callable[..., Any], loader: Any) -> Any:
     context = loader.multiprocessing_context
     method = context.get_start_method() if context else _start_method()
     if loader.num_workers and method != "fork" and (reason := _unguarded() or _unpicklable(loader)):
-        _say_once(
-            f"loaders run without workers on this machine, whose Python doesn't fork them: {reason}"
-        )
+        _say_once(f"loaders run without workers here, since Python doesn't fork them: {reason}")
         vars(loader).update(num_workers=0, persistent_workers=False, timeout=0)
         vars(loader).update(prefetch_factor=None, multiprocessing_context=None)
     return plain(loader)

@@ -7,7 +7,7 @@ import ipaddress
 import os
 import socket
 import struct
-import zlib
+import uuid
 from pathlib import Path
 
 import psutil
@@ -27,12 +27,7 @@ def loopback_id() -> str:
             boot = Path("/proc/sys/kernel/random/boot_id").read_text("ascii").strip()
             # Containers and namespaces of one machine share the boot but not the loopback.
             return f"{boot}/{os.stat('/proc/self/ns/net').st_ino}"
-    # `uuid.getnode` may be random in each process. An address with the bit 2 is made up by
-    # software, as for a virtual or a private interface, and comes and goes.
-    links = (x for each in psutil.net_if_addrs().values() for x in each)
-    cards = {x.address for x in links if x.family == psutil.AF_LINK}
-    lasting = sorted(card for card in cards if not int(card[:2] or "0", 16) & 2)
-    return f"{socket.gethostname()}/{zlib.crc32(' '.join(lasting).encode()):x}"
+    return f"{socket.gethostname()}/{uuid.getnode():x}"
 
 
 def zone_name(index: int) -> str:

@@ -7,7 +7,6 @@ import contextlib
 import gc
 import importlib
 import os
-import select
 import selectors
 import signal
 import socket
@@ -20,6 +19,7 @@ from pathlib import Path
 from types import FrameType
 from typing import BinaryIO
 
+import psutil
 import torch
 
 from thinwire._base.forks import load_compiler
@@ -42,17 +42,14 @@ class _Forked:
     def __init__(self, pid: int):
         self.pid = pid
         self._code: int | None = None
-        self._ends = os.pidfd_open(pid)
 
     def wait(self, timeout: float | None = None) -> int:
         """As `Popen.wait`: the exit code, negative for a signal."""
         if self._code is None:
-            poll = select.poll()
-            poll.register(self._ends, select.POLLIN)
-            if not poll.poll(None if timeout is None else timeout * 1000):
-                raise subprocess.TimeoutExpired("a rank", timeout or 0.0)
-            self._code = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
-            os.close(self._ends)
+            try:
+                self._code = int(psutil.Process(self.pid).wait(timeout))
+            except psutil.TimeoutExpired:
+                raise subprocess.TimeoutExpired("a rank", timeout or 0.0) from None
         return self._code
 
 
@@ -266,7 +263,7 @@ def _may_fork() -> bool:
     tasks = Path("/proc/self/task")
     if not tasks.is_dir() or len(list(tasks.iterdir())) > 1:
         return False
-    return hasattr(os, "pidfd_open") and not torch.accelerator.is_available()
+    return not torch.accelerator.is_available()
 
 
 def _stop(number: int, frame: FrameType | None) -> None:
