@@ -77,7 +77,7 @@ if __name__ == "__main__":
     __import__("multiprocessing").process.ORIGINAL_DIR = os.getcwd()  # not the warm server's
     options = dict(batch_size=2, num_workers=1, persistent_workers=True)
     loaders = [torch.utils.data.DataLoader(Labels(), multiprocessing_context=kind, **options)
-               for kind in ("fork", "spawn")[: 1 + rank]]
+               for kind in ("fork", "spawn", "forkserver")[: 1 + 2 * rank]]
     for epoch in range(4):
         print("epoch", epoch, "has", *loaders[epoch % len(loaders)])
         dist.barrier()

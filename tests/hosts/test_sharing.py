@@ -62,6 +62,26 @@ finally:
 """
 
 
+BY_WORKER = """
+import multiprocessing, sys
+def read(name):
+    return open(name[::-1]).read()
+if __name__ == "__main__":
+    with multiprocessing.get_context(sys.argv[1]).Pool(1) as pool:
+        value = pool.apply(read, ["elpmas"])
+    train(value)
+"""
+
+
+@pytest.mark.parametrize("method", ["forkserver", "spawn"])
+def test_a_joiner_gets_what_a_worker_has_read_that_was_not_forked(pc, method):
+    a, b = pc("a"), pc("b")
+    a.write({"t.py": BY_WORKER, "sample": "seen", "taxes.pdf": ""})
+    b.join(a.share("--hosts", 2, "t.py", method)).ends_with(0, "the run has ended well")
+    a.ends_with(0, "b brings seen")
+    assert not (b.received / "taxes.pdf").exists()
+
+
 def test_late_joiners_get_what_the_script_has_read_and_never_run_its_end(pc):
     a, b, c = pc("a"), pc("b"), pc("c")
     needed = {"book.txt": "words", "mask.raw": "", "worker": "", "data/x/1.jpg": "", "t.py": READS}

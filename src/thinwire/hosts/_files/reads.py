@@ -12,10 +12,14 @@ import tempfile
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from thinwire._base.importing import when_imported
+from thinwire._base.patching import patch
+from thinwire._base.system import kind
 from thinwire._base.system.files import state_folder
 from thinwire._base.system.opened import OpenedFiles
 from thinwire._base.system.processes import files_in_use
@@ -46,11 +50,11 @@ _SAMPLES = 8
 """So many files of one type, read from one subfolder, are samples. A joiner may draw others."""
 
 _FROM_WORKER = 10_000
-"""Paths that a forked process reports. It doesn't learn when the training has begun."""
+"""Paths that a worker reports. It doesn't learn when the training has begun."""
 
 
 class Reads:
-    """Watches this process and those that it forks, from `start` until `stop`.
+    """Watches this process and its workers, from `start` until `stop`.
 
     Args:
         root: The working folder. No reading outside it is noted.
@@ -73,7 +77,7 @@ class Reads:
         self._reported = 0
         self._thread = threading.local()
         self._hook: Any = functools.partial(self._on_event)
-        self._of_workers = None
+        self._of_workers: Any = None
         self._by_anybody: OpenedFiles | None = None
         # Imports read thousands of an environment's files, and the lobby reads pairings' secrets.
         folders = [sys.prefix, os.path.realpath(state_folder())]
@@ -91,6 +95,15 @@ class Reads:
         self._names_at_start = {x: names for x, names in folders.items() if len(names) < _GLANCE}
         self._by_anybody = OpenedFiles(folders)
         sys.addaudithook(self._hook)
+        if not kind.WINDOWS:  # which passes no descriptors
+            target = "multiprocessing.spawn.get_preparation_data"
+            when_imported("multiprocessing.spawn", lambda x: patch(target, self._prepare, on=x))
+
+    def _prepare(self, plain: Callable[[str], dict[str, Any]], name: str) -> dict[str, Any]:
+        """A worker that isn't forked, as by default from Python 3.14 on, unpickles this first."""
+        if self._of_workers is None or self._hook.func is operator.is_:
+            return plain(name)
+        return plain(name) | {"thinwire's reads": _InWorker(self._root, self._of_workers.fileno())}
 
     def ignore_thread(self) -> None:
         """The calling thread is the launcher's, and not the script's."""
@@ -228,6 +241,25 @@ class Reads:
 
     def _is_inside(self, path: str) -> bool:
         return path.startswith(self._prefix) and not path.startswith(self._ignored)
+
+
+@dataclass
+class _InWorker:
+    root: Path
+    descriptor: int
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        from multiprocessing.reduction import DupFd
+
+        return _watch_worker, (self.root, DupFd(self.descriptor))
+
+
+def _watch_worker(root: Path, descriptor: Any) -> None:
+    """Report as a forked worker does."""
+    reads = Reads(root)
+    reads._pid = os.getppid()
+    reads._of_workers = os.fdopen(descriptor.detach(), "ab", buffering=0)
+    sys.addaudithook(reads._hook)
 
 
 def _nearest_folders(root: Path) -> Iterator[tuple[Path, set[str]]]:
