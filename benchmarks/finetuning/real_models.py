@@ -1,7 +1,7 @@
 """`thinwire run` with its defaults on real models: two hosts, a slow link, and no sleeps.
 
     pip install torchft==0.2.0 opentelemetry-sdk==1.39.0
-    sudo python benchmarks/finetuning/real_models.py --text TEXT --cifar PLACE      90 minutes
+    sudo python benchmarks/finetuning/real_models.py --text TEXT --cifar PLACE      three hours
     python benchmarks/finetuning/real_models.py                     only writes the tables
 
 An unedited script fine-tunes distilgpt2, with LoRA or whole, and another one trains ResNet-18 on
@@ -28,7 +28,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from common._stored_rows import Row, StoredRows
 from common.netns import why_not
 from finetuning._real_runs import Run, make
-from finetuning._real_tables import Contest, details, overview, spread
+from finetuning._real_tables import Contest, details, overview, paired
 from finetuning.finetune import FAST
 
 RESULTS = Path(__file__).resolve().parents[1] / "results/real_models.jsonl"
@@ -39,7 +39,7 @@ PERIODS = (100, 40, 20)
 
 LENGTHS = (0.75, 0.5, 0.25)
 """Of one host's shorter trainings, each with its own schedule, as parts of the whole one."""
-SPREAD_SEEDS = (1, 2, 3)
+PAIRED_SEEDS = (1, 2, 3, 4, 5)
 HOSTS = {False: "equal hosts", True: "uneven hosts"}
 
 Get = Callable[[Run], Row]
@@ -143,10 +143,11 @@ def contests(training: Training, get: Get) -> list[Contest]:
     return [Contest(f"{training.title}, {HOSTS[uneven]}", each) for uneven, each in found.items()]
 
 
-def spread_of_ddp(get: Get) -> list[Row]:
-    """ResNet-18 under DDP, with each of `SPREAD_SEEDS`."""
-    run = on_a_fast_link(RESNET.whole._replace(way="ddp"))
-    return [get(run._replace(seed=seed)) for seed in SPREAD_SEEDS]
+def paired_runs(get: Get) -> dict[str, list[Row]]:
+    """ResNet-18 with each of `PAIRED_SEEDS`: under DDP, and by default on each pair of hosts."""
+    runs = {"DDP": on_a_fast_link(RESNET.whole._replace(way="ddp"))}
+    runs |= {hosts: RESNET.whole._replace(way="auto", uneven=x) for x, hosts in HOSTS.items()}
+    return {name: [get(run._replace(seed=x)) for x in PAIRED_SEEDS] for name, run in runs.items()}
 
 
 def stored_in(file: Path) -> Get:
@@ -167,7 +168,7 @@ def stored_contests(file: Path = RESULTS) -> list[Contest]:
 def page(file: Path = RESULTS) -> str:
     """The text that real_models.md should have."""
     found = stored_contests(file)
-    tables = overview(found), details(found), spread(SPREAD_SEEDS, spread_of_ddp(stored_in(file)))
+    tables = overview(found), details(found), paired(PAIRED_SEEDS, paired_runs(stored_in(file)))
     *texts, last = PLACE.split(PAGE.read_text("utf-8"))
     return "".join(f"{x}\n{table}\n\n" for x, table in zip(texts, tables, strict=True)) + last
 
@@ -208,7 +209,7 @@ def measure(options: argparse.Namespace, folder: Path) -> None:
     if options.cifar:
         save_images(options.cifar, data["resnet"])
         contests(RESNET, get)
-        spread_of_ddp(get)
+        paired_runs(get)
 
 
 def main() -> None:
