@@ -22,6 +22,9 @@ from thinwire._base.system.signals import ENDINGS
 GRACE = 5.0
 """Seconds between asking a process to end and killing it."""
 
+CAN_PASS_DESCRIPTORS = not kind.WINDOWS
+"""Whether a process of `multiprocessing` can be given an open file by its descriptor."""
+
 CAN_EXEC = not kind.WINDOWS
 """Whether `os.execve` replaces this process. On Windows the shell would see it end."""
 

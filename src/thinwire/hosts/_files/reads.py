@@ -19,10 +19,9 @@ from typing import Any
 
 from thinwire._base.importing import when_imported
 from thinwire._base.patching import patch
-from thinwire._base.system import kind
 from thinwire._base.system.files import state_folder
 from thinwire._base.system.opened import OpenedFiles
-from thinwire._base.system.processes import files_in_use
+from thinwire._base.system.processes import CAN_PASS_DESCRIPTORS, files_in_use
 from thinwire.hosts._files.databases import INDEX, LOGS, Originals, parse_database
 
 _PATH_AT = {
@@ -95,7 +94,7 @@ class Reads:
         self._names_at_start = {x: names for x, names in folders.items() if len(names) < _GLANCE}
         self._by_anybody = OpenedFiles(folders)
         sys.addaudithook(self._hook)
-        if not kind.WINDOWS:  # which passes no descriptors
+        if CAN_PASS_DESCRIPTORS:
             target = "multiprocessing.spawn.get_preparation_data"
             when_imported("multiprocessing.spawn", lambda x: patch(target, self._prepare, on=x))
 
