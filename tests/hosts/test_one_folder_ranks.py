@@ -78,7 +78,7 @@ if __name__ == "__main__":
     options = dict(batch_size=2, num_workers=1, persistent_workers=True)
     loaders = [torch.utils.data.DataLoader(Labels(), multiprocessing_context=kind, **options)
                for kind in ("fork", "spawn", "forkserver")[: 1 + 2 * rank]]
-    for epoch in range(4):
+    for epoch in range(6):  # each worker reads again after a rewrite
         print("epoch", epoch, "has", *loaders[epoch % len(loaders)])
         dist.barrier()
         for index in range(2 * (rank == 0)):
@@ -102,7 +102,7 @@ def test_workers_read_rewritten_labels_and_a_late_reader_this_runs_part_also_wit
     b.join(a.host("--no-tls", "--method", "ssgd", "--send", "labels", "t.py")).wait_for("the end")
     a.write({"../late": ""})
     a.ends_with(0, "total 3\n")
-    for epoch in range(4):
+    for epoch in range(6):
         assert f"epoch {epoch} has tensor([{epoch}, {epoch}])" in b.output
 
 
