@@ -15,7 +15,7 @@ from thinwire._base.scattered import Scattered
 from thinwire._base.thin_rounds import DENSE_BITS, bits_of, density_of
 from thinwire.compress import _native
 from thinwire.compress._sign_code import pack_signs, unpack_signs
-from thinwire.compress._signs import OVERSHOOT
+from thinwire.compress._signs import GROUP, OVERSHOOT
 from thinwire.compress.few_bits import BLOCK, from_e3m0, to_e3m0
 from thinwire.errors import InputError
 from thinwire.methods._coded_changes import Changes, code, merge, prepare_changes, scaled
@@ -94,8 +94,8 @@ KINDS += ["large where sampled", "small where sampled"]
 def test_signs_take_the_bits_that_the_density_was_chosen_for(density, count):
     head, body = form_of([count]).pack(COMM, [change_of(noise(count), density)])
     assert head.nbytes == 8
-    # The size and the first segment's count take six bytes.
-    share = 8 * (len(body) - 6) / count / bits_of(density)
+    # The one run of sizes and the first segment's count take ten bytes.
+    share = 8 * (len(body) - 10) / count / bits_of(density)
     # At high densities, the smallest entries are left out.
     assert (0.8 if density > 0.2 else 0.9) < share < 1.1
     assert density_of(bits_of(density)) == pytest.approx(density, rel=0.01)
@@ -114,6 +114,31 @@ def test_a_sample_finds_about_the_largest_entries_whatever_the_vector(kind):
     assert x[is_kept].abs().min() >= x[~is_kept].abs().max()
     with without_kernels():
         assert bytes_of(change_of(x, 0.02)) == bytes_of(change)
+
+
+@pytest.mark.parametrize("density", [0.05, 0.3])
+def test_signs_keep_up_with_a_small_layer_that_moves_much_faster(density, in_both_forms):
+    pace = torch.ones(100 * GROUP)
+    pace[GROUP : 2 * GROUP] = 30
+    x, theta = torch.zeros_like(pace), torch.zeros_like(pace)
+    form = form_of([len(x)])
+    for step in range(40):
+        x += pace * (noise(len(x)) + noise(len(x), step + 1))
+        buffers = form.pack(COMM, [code(COMM, x, theta, [], density).change])
+        merge(COMM, theta, form.unpack(COMM, buffers))
+    # With one size for all, that layer would lag by about 20 of its steps.
+    assert ((x - theta) / pace)[GROUP : 2 * GROUP].square().mean().sqrt() < 3
+    assert 8 * len(buffers[1]) / len(x) < 1.1 * bits_of(density)
+
+
+def test_groups_with_sizes_of_their_own_have_the_same_bits_in_both_forms():
+    x = noise(20 * GROUP + 300)
+    x[3 * GROUP : 4 * GROUP] *= 4
+    x[-300:] *= 8
+    change = change_of(x, 0.3)
+    assert len(set(change.scale_B)) == 3
+    with without_kernels():
+        assert bytes_of(change_of(x, 0.3)) == bytes_of(change)
 
 
 @pytest.mark.parametrize("count", [1, 255, 1025, 70_001])
@@ -287,7 +312,7 @@ def test_a_simulation_without_values_gets_buffers_of_the_expected_size(density):
     own = [change_of(torch.empty(10**5, device="meta"), density)]
     parts = [form.unpack(COMM, form.pack(COMM, part)) for part in form.cut(own, 4)]
     sums = [form.add_up(COMM, [x, x], part, 4) for part, x in enumerate(parts)]
-    for change in (own, *form.join(parts), *form.join(sums)):
-        body = form.pack(COMM, change)[1]
+    for change, num_runs in zip((own, *form.join(parts), *form.join(sums)), (1, 1, 4), strict=True):
+        body = form.pack(COMM, change)[1][8 * num_runs if density else 0 :]
         expected = bits_of(density) if density else DENSE_BITS
         assert (body.is_meta, 8 * len(body) / 10**5) == (True, pytest.approx(expected, rel=0.01))

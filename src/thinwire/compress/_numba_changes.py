@@ -31,7 +31,7 @@ from thinwire.compress._lanes import (
 )
 from thinwire.compress._numba_rounds import _MAGNITUDE, _compiled, _count_from, _threshold, to_e3m0
 from thinwire.compress._sign_code import MOST_BITS, SEGMENT
-from thinwire.compress._signs import SIGN_BYTES, TINY
+from thinwire.compress._signs import GROUP, OVERSHOOT, SIGN_BYTES, TINY
 from thinwire.compress.changes import MOST_TERMS
 from thinwire.compress.few_bits import BLOCK
 
@@ -339,17 +339,18 @@ def threshold(x, dtype, theta, terms, stride, num_top, overshoot):
     return size, last * stride // 8 * 8 + 8, num_above + num_ties
 
 
-@_compiled(f"Tuple((int64, float64))({_DIFFERENCE}, float32, int64, uint8[::1])")
-def code_signs(x, dtype, theta, terms, limit, ties_end, bits):
-    """Write the bitmaps. Returns the number of their entries, and the sum of those sizes."""
+@_compiled(f"int64({_DIFFERENCE}, float32, int64, uint8[::1], float32[::1])")
+def code_signs(x, dtype, theta, terms, limit, ties_end, bits, scales):
+    """Write the bitmaps and each block's size. Returns the number of entries."""
     chunk = np.empty(_CHUNK, np.float32)
     above = _next_float(limit)
-    num_kept = 0
-    total = 0.0
+    totals = np.zeros(-(-_length(x, dtype) // GROUP), np.float64)
+    counts = np.zeros(totals.size, np.int64)
     for start in range(0, _length(x, dtype), _CHUNK):
+        num_kept = 0
         count = _difference(x, dtype, theta, terms, start, chunk)
         num_early = min(max(ties_end - start, 0), count)
-        total += _sum_from(chunk[:num_early], limit) + _sum_from(chunk[num_early:count], above)
+        total = _sum_from(chunk[:num_early], limit) + _sum_from(chunk[num_early:count], above)
         for at in range(0, count + -count % BLOCK, LANES):
             positive, negative = lanes_from(chunk, at, limit if at + LANES <= num_early else above)
             if at < num_early < at + LANES:
@@ -361,7 +362,14 @@ def code_signs(x, dtype, theta, terms, limit, ties_end, bits):
             store_word(bits, place, positive)
             store_word(bits, place + BLOCK // 8, negative)
             num_kept += count_bits(positive | negative)
-    return num_kept, total
+        totals[start // GROUP] += total
+        counts[start // GROUP] += num_kept
+    common = OVERSHOOT * (totals.sum() / max(counts.sum(), 1))
+    for group in range(totals.size):
+        mean = totals[group] / max(counts[group], 1)
+        first = group * (GROUP // BLOCK)
+        scales[first : first + GROUP // BLOCK] = OVERSHOOT * mean if mean > common else common
+    return counts.sum()
 
 
 @_compiled(f"void({_DIFFERENCE}, uint8[::1], float32[::1])")

@@ -1,9 +1,9 @@
-"""The largest entries of a vector as signs with one common size: the rule, and its torch form.
+"""The largest entries of a vector as signs with a common size: the rule, and its torch form.
 
 Signs are two bitmaps for each block, of the positive and of the negative entries. So no pass writes
 an index or a value. `_numba_changes.py` follows the same rule, and gives the same bits on a CPU.
 
-Shape suffixes: B blocks, S the sample, K its largest entries.
+Shape suffixes: B blocks, G groups, S the sample, K its largest entries.
 """
 
 from __future__ import annotations
@@ -20,6 +20,11 @@ from thinwire.compress.few_bits import BLOCK
 OVERSHOOT = 1.5
 """The common size over the entries' mean size. An entry that is large mostly goes on growing, and
 the next round takes back what was too much. At 1.75, transformers ended higher again."""
+
+GROUP = 16 * BLOCK
+"""Entries that get a size of their own if their mean exceeds the common one. Under SGD, a network's
+first and last layers move ten times as far as the others, and the common size would never catch up
+with them. In smaller groups, single outliers would each cost a size on the wire."""
 
 SIGN_BYTES = 2 * BLOCK // 8
 """Of a block: the bitmap of its positive entries, and then that of its negative ones."""
@@ -98,12 +103,23 @@ def to_signs(x: torch.Tensor, density: float) -> tuple[torch.Tensor, torch.Tenso
         is_kept = sizes.view(-1, 8) >= limits
     # NaN and infinity survive a product with 0. A training that has diverged then does so on all
     # ranks, as it would with dense rounds.
-    size = OVERSHOOT * _mean_of_nonzero(sizes.view(-1, 8).mul_(is_kept))
+    size_B = _sizes_of(sizes.view(-1, 8).mul_(is_kept).view(-1, BLOCK))
     values = values.view(-1, BLOCK // 8, 8)
     limits = limits.view(-1, BLOCK // 8, 1)
     is_set = torch.stack([values >= limits, values <= -limits], dim=1).view(torch.uint8)
     bits = is_set.bitwise_left_shift_(_shifts_on(x.device)).sum(dim=-1, dtype=torch.uint8)
-    return bits.view(-1, SIGN_BYTES), size.float().expand(len(bits)).contiguous()
+    return bits.view(-1, SIGN_BYTES), size_B
+
+
+def _sizes_of(kept: torch.Tensor) -> torch.Tensor:
+    """For each block, from a row with the sizes of its kept entries and zeros."""
+    sums_B = torch.stack(_sum_and_count(kept))
+    num_blocks = GROUP // BLOCK
+    total_G, count_G = F.pad(sums_B, (0, -len(kept) % num_blocks)).view(2, -1, num_blocks).sum(2)
+    common = OVERSHOOT * (total_G.sum() / count_G.sum().clamp(min=1))
+    mean_G = total_G / count_G.clamp(min=1)
+    size_G = torch.where(mean_G > common, OVERSHOOT * mean_G, common).float()
+    return size_G[:, None].expand(-1, num_blocks).flatten()[: len(kept)]
 
 
 def _limits(sizes: torch.Tensor, count: int, sample: Sample) -> tuple[torch.Tensor, torch.Tensor]:
@@ -112,7 +128,8 @@ def _limits(sizes: torch.Tensor, count: int, sample: Sample) -> tuple[torch.Tens
     top_K = size_S.topk(sample.num_top, sorted=False).values
     # Sending an entry that is less than half of the common size would enlarge its error. Most may
     # be zero or nearly so, as in frozen layers and in the unused rows of an embedding.
-    least = (OVERSHOOT / 2 * _mean_of_nonzero(top_K)).float()
+    total, num_nonzero = _sum_and_count(top_K)
+    least = (OVERSHOOT / 2 * (total / num_nonzero.clamp(min=1))).float()
     limit = torch.maximum(top_K.amin(), least).clamp(min=TINY)
     # All sizes may be equal, as after Adam's first step. So the threshold rises to the next float
     # behind the last tie that is wanted.
@@ -121,11 +138,12 @@ def _limits(sizes: torch.Tensor, count: int, sample: Sample) -> tuple[torch.Tens
     return (is_behind + limit.view(torch.int32)).view(torch.float32)[:, None], top_K
 
 
-def _mean_of_nonzero(sizes: torch.Tensor) -> torch.Tensor:
-    """In float64 on a CPU, so that the order of the sum, which the kernels change, doesn't show."""
+def _sum_and_count(sizes: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """Of each row's entries that aren't zero. They are in float64 on a CPU, so that the order of
+    the sum, which the kernels change, doesn't show."""
     if sizes.is_cpu:
-        return sizes.sum(dtype=torch.float64) / sizes.count_nonzero().clamp(min=1)
-    return sizes.sum() / torch.linalg.vector_norm(sizes, 0).clamp(min=1)
+        return sizes.sum(-1, dtype=torch.float64), sizes.count_nonzero(-1).double()
+    return sizes.sum(-1), torch.linalg.vector_norm(sizes, 0, dim=-1)
 
 
 def add_signs(

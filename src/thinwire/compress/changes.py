@@ -36,8 +36,6 @@ MOST_TERMS = 4
 """That the kernels take at once, since each length of a tuple is compiled anew. A round has at most
 three, and more take the form in torch operations."""
 
-_LARGEST = torch.finfo(torch.float32).max
-
 _NO_WORDS = np.empty(0, np.uint16), 0
 _NO_PARTS = np.empty((0, 3), np.int64), 0
 _NO_FLOATS = np.empty(0, np.float32)
@@ -122,13 +120,10 @@ def _code_natively(
     sample = Sample.of(count, density)
     while True:
         limit, ties_end, num_hits = native.threshold(*difference, *sample, _signs.OVERSHOOT)
-        num_kept, total = native.code_signs(*difference, limit, ties_end, bits.reshape(-1))
+        num_kept = native.code_signs(*difference, limit, ties_end, bits.reshape(-1), scale_B)
         if not sample.has_misled(num_hits, num_kept):
-            break
+            return Blocks(bits, scale_B)
         sample = Sample.of(count, density, stride=1)
-    size = _signs.OVERSHOOT * (total / max(num_kept, 1))
-    scale_B.fill(np.inf if size > _LARGEST else size)
-    return Blocks(bits, scale_B)
 
 
 def add_changes(

@@ -36,9 +36,8 @@ from thinwire.methods._coded_sums import Buffers
 from thinwire.wire.base import Comm
 from thinwire.wire.staging import HostCopy
 
-_ABSENT, _DENSE, _SIGNS, _JOINED_SIGNS = _KINDS = range(4)
-"""The kinds of change on the wire. Joined signs have a size for each block, since their parts come
-from several ranks. They only travel inside a host."""
+_ABSENT, _DENSE, _SIGNS = _KINDS = range(3)
+"""The kinds of change on the wire."""
 
 _SCALE_BYTES = 4
 
@@ -149,7 +148,7 @@ def _coded(
         return code_difference(x, theta, _with_values(sent), density)
     num_blocks = blocks_in(count)
     if density:
-        return _Blank(num_blocks, False, _SCALE_BYTES + math.ceil(bits_of(density) * count / 8))
+        return _Blank(num_blocks, False, 2 * _SCALE_BYTES + math.ceil(bits_of(density) * count / 8))
     return _Blank(num_blocks, True, num_blocks * (_SCALE_BYTES + CODE_BYTES))
 
 
@@ -170,8 +169,9 @@ class Changes(NamedTuple):
     device: str
 
     def pack(self, comm: Comm, x: Round) -> Buffers:
-        """The head has two int32 for each fragment: 4 · its blocks + its kind, and its bytes in the
-        body. Those are its scales in float32, and then its codes or the code of its signs."""
+        """The head has two int32 for each fragment: 3 · its blocks + its kind, and its bytes in the
+        body. Those are its scales in float32 and its codes, or its runs of sizes and the code of
+        its signs."""
         head: list[int] = []
         body = [np.empty(0, np.uint8)]
         for change in x:
@@ -252,22 +252,33 @@ class Changes(NamedTuple):
 
 
 def _packed(change: Blocks) -> tuple[int, np.ndarray, np.ndarray]:
-    scales = change.scale_B.tobytes()
+    words_B = np.ascontiguousarray(change.scale_B).view(np.uint32)
     if change.is_dense:
-        return _DENSE, np.frombuffer(scales, np.uint8), change.bits.ravel()
-    if scales == scales[:_SCALE_BYTES] * change.num_blocks:
-        return _SIGNS, np.frombuffer(scales, np.uint8, _SCALE_BYTES), pack_signs(change.bits)
-    return _JOINED_SIGNS, np.frombuffer(scales, np.uint8), pack_signs(change.bits)
+        return _DENSE, words_B.view(np.uint8), change.bits.ravel()
+    # Most blocks have the size of the one before. So the number of changes travels, the blocks at
+    # which they occur, and the first size and each new one.
+    starts = np.flatnonzero(words_B[1:] != words_B[:-1]) + 1
+    runs = np.concatenate([[len(starts)], starts, words_B[:1], words_B[starts]])
+    return _SIGNS, runs.astype(np.uint32).view(np.uint8), pack_signs(change.bits)
 
 
 def _unpacked(kind: int, num_blocks: int, data: np.ndarray) -> Blocks:
-    start = _SCALE_BYTES * (1 if kind == _SIGNS else num_blocks)
-    if len(data) <= start or (kind == _DENSE and len(data) - start != num_blocks * CODE_BYTES):
-        raise _damaged(f"it has {num_blocks} blocks in {len(data)} bytes")
-    scale_B = np.empty(num_blocks, np.float32)
-    scale_B[:] = data[:start].view(np.float32)
     if kind == _DENSE:
+        start = _SCALE_BYTES * num_blocks
+        if len(data) != start + num_blocks * CODE_BYTES:
+            raise _damaged(f"it has {num_blocks} blocks in {len(data)} bytes")
+        scale_B = data[:start].view(np.float32).copy()
         return Blocks(data[start:].reshape(num_blocks, CODE_BYTES), scale_B)
+    num_runs = int.from_bytes(data[:4], "little") + 1
+    start = 2 * _SCALE_BYTES * num_runs
+    if len(data) <= start:
+        raise _damaged(f"it has {num_runs} sizes in {len(data)} bytes")
+    words = data[:start].view(np.uint32)
+    edges = np.concatenate([[0], words[1:num_runs], [num_blocks]])
+    lengths = edges[1:] - edges[:-1]
+    if lengths.min() < 1:
+        raise _damaged(f"its sizes don't fit {num_blocks} blocks")
+    scale_B = words[num_runs:].view(np.float32).repeat(lengths)
     return Blocks(unpack_signs(data[start:], num_blocks), scale_B)
 
 
