@@ -12,8 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from thinwire._base.moved import MOVED
-
 SRC = Path(__file__).parents[1] / "src"
 ROOT = SRC / "thinwire"
 FILES = sorted(ROOT.rglob("*.py"))
@@ -103,6 +101,9 @@ NOT_IN_CLI = (
 )
 """What computes, starts, listens, writes or draws. The command line leaves that to `api`."""
 
+FOLDERS_FOR_CLI = ("run._ssh", "run._tasks", "run._unedited", "wire._invitations")
+"""The private folders whose public modules the command line may import."""
+
 TRAINER_FILES = ("trainer", "training_args")
 
 WRITING = ("open", "write_text", "write_bytes", "mkdir", "touch", "rename", "unlink", "rmdir")
@@ -180,8 +181,8 @@ def work_in_cli(path: Path, text: str) -> list[str]:
     for line, name in imports(text, path):
         top, package, *rest = [*name.split("."), ""]
         foreign = top == "thinwire" and package not in ("api", "cli", "_version")
-        released = any(f"{name}.".startswith(f"{module}.") for module in MOVED.values())
-        rest = rest[2:] if released else rest  # a public module in a private folder
+        if f"{package}.{rest[0]}" in FOLDERS_FOR_CLI:
+            rest = rest[1:]
         private = foreign and any(part.startswith("_") for part in rest)
         if private or any(f"{name}.".startswith(f"{module}.") for module in NOT_IN_CLI):
             found.append(f"{path.name}:{line}: imports {name}")
@@ -324,12 +325,6 @@ def test_the_design_says_what_the_core_imports():
         if name.startswith("thinwire.")
     }
     assert imported - core - set(GROUPS["foundations"]) == listed
-
-
-def test_the_source_imports_no_module_by_a_former_path():
-    former = tuple(f"{module}." for module in MOVED)
-    names = [name for path in FILES for _, name in imports(path.read_text(), path)]
-    assert [name for name in names if f"{name}.".startswith(former)] == []
 
 
 def test_modules_lie_in_packages():

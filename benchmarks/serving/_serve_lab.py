@@ -17,9 +17,9 @@ import torch
 from thinwire._base.allocator import keep_freed_memory
 from thinwire.serve.client import Client, ClientSettings
 from thinwire.serve.job import Setup
-from thinwire.serve.keys import Keys
 from thinwire.serve.server import ElasticServer, ServerSettings
 from thinwire.wire._invitations.address import Address
+from thinwire.wire.keys import Keys
 
 FORK = multiprocessing.get_context("fork")
 KEYS = Keys(os.urandom(16).hex())

@@ -39,10 +39,10 @@ from thinwire._base.flat import digest
 from thinwire._base.forks import load_compiler
 from thinwire.cli.main import main as thinwire
 from thinwire.serve import rounds
-from thinwire.serve.keys import new_keys
 from thinwire.serve.link import Link
 from thinwire.tasks.text import Text
 from thinwire.wire._invitations.address import DEFAULT_PORT
+from thinwire.wire.keys import new_keys
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 LORA, TEXT = str(EXAMPLES / "finetune_lora.py"), str(EXAMPLES / "train_text.py")

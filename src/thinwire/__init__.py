@@ -25,7 +25,6 @@ from typing import TYPE_CHECKING
 
 from thinwire._base import began as _began  # noqa: F401 - it notes the time
 from thinwire._base.lazy import export_lazily as _export_lazily
-from thinwire._base.moved import keep_released_paths as _keep_released_paths
 from thinwire._base.system.kind import in_forked_children as _in_forked_children
 from thinwire._process_groups import watch_process_groups as _watch_process_groups
 from thinwire._version import __version__
@@ -147,7 +146,6 @@ _HOMES = {
 }
 
 _export_lazily(__name__, _HOMES)
-_keep_released_paths()
 
 # At the import, because frameworks make their process group before they call any of thinwire.
 _watch_process_groups()

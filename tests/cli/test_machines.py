@@ -10,7 +10,8 @@ import sys
 import pytest
 
 from thinwire.measure import doctor
-from thinwire.run.doctor import Examination, Finding, start_processes
+from thinwire.measure.group import start_processes
+from thinwire.measure.results import Examination, Finding
 
 MOONS = "thinwire.testing.toys:Moons"
 HOSTS = '[[hosts]]\nname = "alice"\n[[hosts]]\nname = "bob"\naddress = "10.0.0.2"\n'

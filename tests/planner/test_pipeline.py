@@ -26,7 +26,9 @@ def test_equal_stages_reach_the_textbook_limit(size, batches):
     alone = batches * 100 * 24e6 / 1e9
     found = on(*[1e9] * size)
     assert alone / found.step_time(batches) == pytest.approx(batches * size / (batches + size - 1))
-    assert [found.ahead(stage) for stage in range(size)] == list(range(size))[::-1]
+    assert [found.num_warmup_microbatches(stage) for stage in range(size)] == list(range(size))[
+        ::-1
+    ]
 
 
 def test_cuts_follow_speed_the_head_and_memory():

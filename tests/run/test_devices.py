@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 
+from thinwire._base.devices import choose_device
 from thinwire.errors import InputError
-from thinwire.run.devices import choose_device
 
 
 @pytest.fixture

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from thinwire._base.folders import claim_folder, refuse_used
 from thinwire.errors import InputError
-from thinwire.run.folders import claim_folder, refuse_used
 
 
 @pytest.fixture(autouse=True)

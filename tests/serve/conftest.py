@@ -22,11 +22,11 @@ from thinwire.serve.client import Client, ClientSettings
 from thinwire.serve.connection import Connection
 from thinwire.serve.handshake import dial
 from thinwire.serve.job import Setup, describe
-from thinwire.serve.keys import Keys
 from thinwire.serve.protocol import Commit, Join, Welcome
 from thinwire.serve.server import ElasticServer, ServerSettings
 from thinwire.testing.toys import Moons
 from thinwire.wire._invitations.address import Address
+from thinwire.wire.keys import Keys
 
 LONG = 120.0
 """Seconds that only a broken test waits."""

@@ -20,12 +20,12 @@ from thinwire.serve import connection, handshake, log, shard
 from thinwire.serve.connection import Connection, encode
 from thinwire.serve.handshake import dial
 from thinwire.serve.job import describe, trusted
-from thinwire.serve.keys import Keys, new_keys, read_keys
 from thinwire.serve.page import LivePage
 from thinwire.serve.protocol import Challenge, Commit, Proof, RefusedError, State
 from thinwire.serve.status import terminal_view
 from thinwire.wire._invitations import listener
 from thinwire.wire._invitations.address import Address
+from thinwire.wire.keys import Keys, new_keys, read_keys
 
 NONE = torch.empty(0)
 

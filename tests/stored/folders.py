@@ -756,7 +756,8 @@ def ledger(resume: bool):
     from thinwire.federated.privacy import head
     from thinwire.federated.privacy.budget import Budget
     from thinwire.federated.privacy.gate import Field, Gate
-    from thinwire.federated.privacy.ledger import Ledger, ledger_file
+    from thinwire.federated.privacy.ledger import Ledger
+    from thinwire.federated.privacy.ledger_files import ledger_file
     from thinwire.federated.privacy.masks import FixedPoint
     from thinwire.federated.privacy.refusals import RefusalError
     from thinwire.federated.privacy.sums import Event, Sums, TooFewSitesError
@@ -807,7 +808,8 @@ def ledger_by_image(resume: bool):
 
     from thinwire.federated.privacy.budget import Budget
     from thinwire.federated.privacy.inventory import inventory_of
-    from thinwire.federated.privacy.ledger import Ledger, ledger_file
+    from thinwire.federated.privacy.ledger import Ledger
+    from thinwire.federated.privacy.ledger_files import ledger_file
     from thinwire.federated.privacy.terms import Limits
     from thinwire.vision.images import Record
 
@@ -843,10 +845,12 @@ def fed_private(resume: bool):
     import pytest
 
     from thinwire.federated.flower import trees
-    from thinwire.federated.flower.rounds import Coordinator, Site
+    from thinwire.federated.flower.rounds import Coordinator
+    from thinwire.federated.flower.site import Site
     from thinwire.federated.flower.sites import Sites
     from thinwire.federated.privacy.gate import Gate
-    from thinwire.federated.privacy.ledger import Ledger, ledger_file
+    from thinwire.federated.privacy.ledger import Ledger
+    from thinwire.federated.privacy.ledger_files import ledger_file
     from thinwire.federated.privacy.terms import Limits
     from thinwire.vision import read_images
 

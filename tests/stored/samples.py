@@ -29,15 +29,15 @@ import thinwire as tw
 from thinwire.checkpoints import Store
 from thinwire.cli.main import app
 from thinwire.report import read_record
-from thinwire.run.real import Running, run_here
+from thinwire.run._tasks.real import Running, run_here
 from thinwire.run.settings import MethodSpec
-from thinwire.serve.address import Address
 from thinwire.serve.client import Client, ClientSettings
 from thinwire.serve.job import Setup, describe
-from thinwire.serve.keys import Keys, new_keys
 from thinwire.serve.server import ElasticServer, ServerSettings
 from thinwire.testing.processes import run_processes
 from thinwire.testing.toys import DropoutMoons
+from thinwire.wire._invitations.address import Address
+from thinwire.wire.keys import Keys, new_keys
 
 STOP = 7
 """Steps before a checkpoint: inside the second round, while a fragment is under way."""

@@ -15,15 +15,19 @@ import pytest
 
 from thinwire.bench import read_card
 from thinwire.cluster import load_cluster
+from thinwire.placement import load_scenario
 from thinwire.report import read_record, render
 from thinwire.run.settings import read_settings
-from thinwire.serve.keys import new_keys, read_keys
+from thinwire.wire.keys import new_keys, read_keys
 
 RELEASES = ["9a843c7", "2bff574", "7f12194", "ddbe0dc0", "27dd766c", "f74c9f73", "e0d119f4",
             "f455c40e", "3a3648e3", "af6bbbb6"]  # fmt: skip
 
 RUNNING_STATISTICS = slice(28, 36)
 """Batch norm's mean and variance among the weights of `samples.loop`."""
+
+only_the_last_release = pytest.mark.parametrize("old", RELEASES[-1:], indirect=True)
+"""For what a release printed. That is behaviour and no stored data, so a change may renew it."""
 
 _spec = importlib.util.spec_from_file_location(
     "stored_samples", Path(__file__).with_name("samples.py")
@@ -89,10 +93,14 @@ def test_records_are_read_and_drawn(name, runs):
     assert record.runs[0].start.method in (runs / name / "report.html").read_text()
 
 
-@pytest.mark.slow
-def test_a_plan_is_read_and_has_the_keys_that_it_had(runs, ends):
+def test_a_plan_is_read(runs):
     assert read_settings(runs / "plan.toml")["train.batch"] == 32
     assert load_cluster(str(runs / "plan.cluster.toml")).size == 4
+
+
+@pytest.mark.slow
+@only_the_last_release
+def test_a_plan_has_the_keys_that_it_had(runs, ends):
     assert (
         ends["plan"].keys() <= json.loads(samples.thinwire(runs, f"{samples.PLAN} --json")).keys()
     )
@@ -103,6 +111,11 @@ def test_a_bench_card_is_read_and_compared(runs):
     assert "1.00×" in samples.thinwire(runs, "bench compare card.json card.json")
 
 
+def test_a_scenario_is_read(runs):
+    assert load_scenario(str(runs / "scenario.toml")) == load_scenario("cameras")
+
+
+@only_the_last_release
 def test_a_scenario_costs_what_it_did(runs, ends):
     costs = [
         re.findall(r"([\d.]+)\s+J", x)

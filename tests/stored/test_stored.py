@@ -20,7 +20,7 @@ import thinwire as tw
 from thinwire.cluster import load_cluster
 from thinwire.models.times import layers_beside, load_layer_times
 from thinwire.report import read_record, render
-from thinwire.run import compare
+from thinwire.run._tasks import compare
 from thinwire.run.settings import read_settings
 from thinwire.testing.processes import run_processes
 
@@ -106,10 +106,10 @@ def keys(value: Any, place: str = "") -> set[str]:
 
 
 @pytest.mark.slow
-def test_a_plan_as_json_has_all_that_it_had(monkeypatch, capsys):
+def test_a_plan_as_json_keeps_its_keys(monkeypatch, capsys):
     main = importlib.import_module("thinwire.cli.main").main
     monkeypatch.setattr(sys, "argv", ["thinwire", *make.PLAN, "--json"])
     with pytest.raises(SystemExit):
         main()
     then, now = json.loads((OLD / "plan.json").read_text()), json.loads(capsys.readouterr().out)
-    assert keys(then) - keys(now) == set()
+    assert keys(then) - keys(now) == {".predictions[].speedup_ssgd"}  # a copy of speedup_ddp

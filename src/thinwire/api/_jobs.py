@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 def compare_task(
     out: Path | None, console: Console, *, seeds: int | str | Sequence[int] | None, **asked: Any
 ) -> Outcome:
-    """Compare methods on a task. `asked` has the fields of `run.compare.Comparing`."""
+    """Compare methods on a task. `asked` has the fields of `Comparing`."""
     if isinstance(seeds, int | str):
         seeds = parse_seeds(str(seeds))
     if not any(name.startswith("__main__:") for name in (asked["task"], *asked["methods"])):

@@ -18,7 +18,6 @@ from thinwire._base.folders import Stopped, claim_folder
 from thinwire._base.interrupts import handling
 from thinwire._base.outputs import Outputs, check_output, refuse_existing
 from thinwire._base.system.files import lock
-from thinwire.api._scoring import score as score
 from thinwire.cluster import load_cluster
 from thinwire.errors import InputError
 from thinwire.extras import needs
@@ -241,7 +240,8 @@ def join(
     from thinwire.federated.flower.sites import attend
     from thinwire.federated.flower.transport import SuperNode, check_local
     from thinwire.federated.privacy.gate import Gate
-    from thinwire.federated.privacy.ledger import Ledger, ledger_file
+    from thinwire.federated.privacy.ledger import Ledger
+    from thinwire.federated.privacy.ledger_files import ledger_file
     from thinwire.federated.privacy.patients import on_own_scales
     from thinwire.federated.privacy.terms import Limits, Terms
     from thinwire.vision import read_images
@@ -454,7 +454,7 @@ def answers_of_run(out: Path) -> Table | None:
 
 
 def score_tables(results: dict[str, Any]) -> list[tuple[str, str, Table]]:
-    """The tables of a result of `score`, each with its title and a sentence."""
+    """The tables of a result of `_scoring.score`, each with its title and a sentence."""
     from thinwire.report._scored import sections
 
     return list(sections(results, page=False))

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 from thinwire._base.devices import use_device
-from thinwire.api._scoring import score as score
 from thinwire.errors import InputError
 from thinwire.report.table import Table
 from thinwire.report.words import score_words

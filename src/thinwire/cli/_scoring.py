@@ -70,11 +70,11 @@ def score(
 
     Example: `thinwire skin score model our-photos --by skin_tone`
     """
-    from thinwire.api import fed
+    from thinwire.api import _scoring, fed
 
     reading = {"masks": masks, "patients_per_site": patients_per_site, "accept_loss": accept_loss}
     with shown() as progress:
-        results = fed.score(
+        results = _scoring.score(
             folder,
             data,
             by=by or (),

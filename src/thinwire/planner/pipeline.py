@@ -186,8 +186,6 @@ class Pipeline:
             most = min(most, self.num_warmup_microbatches(stage - 1) - 1)
         return max(len(later), int(most))
 
-    ahead = num_warmup_microbatches  # its name before 0.5.0
-
     def memory(self, stage: int, accumulate: int = ACCUMULATE) -> float:
         """Bytes at a stage's peak."""
         return self._memory(stage, min(accumulate, self.num_warmup_microbatches(stage) + 1))

@@ -176,11 +176,6 @@ class Prediction:
         return self.samples_per_second / (self.extra or 1.0)
 
     @property
-    def speedup_ssgd(self) -> float:
-        """The older name of `speedup_ddp`."""
-        return self.speedup_ddp
-
-    @property
     def exposed_share(self) -> float:
         """Part of the step spent in exposed communication, 0..1."""
         return self.exposed / self.step_time

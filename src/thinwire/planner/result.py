@@ -145,15 +145,12 @@ class Plan:
     split: SplitAdvice | None = None
 
     def __getitem__(self, name: str) -> Prediction:
-        """The row of a method, the advised one first, or of a label. Unless it has a row of its
-        own, "ssgd" is the older name of "ddp"."""
+        """The row of a method, the advised one first, or of a label."""
         if name == self.choice and self.chosen:
             return self.chosen
         for row in self.predictions:
             if name == row.label or name == row.method != "ssgd":
                 return row
-        if name == "ssgd":
-            return self["ddp"]
         raise KeyError(name)
 
     @property
@@ -219,7 +216,6 @@ class Plan:
     def _row_dict(self, row: Prediction) -> dict[str, Any]:
         aim = self.aim
         return asdict(row) | {
-            "speedup_ssgd": row.speedup_ddp,
             "step_range": None if self.measured_links else row.step_range,
             "cost": aim.cost(row) if aim.cost(row) < math.inf else None,
             "duration": aim.duration(row) or None,

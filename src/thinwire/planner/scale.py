@@ -188,7 +188,7 @@ def scale(
         workload: what is trained; a measured step time is the fastest node's.
         cluster: what is repeated up to each size, see `grow`.
         sizes: numbers of workers, each 1 or more.
-        methods: keys of `SCALED_METHODS`; "ssgd" is the older name of "ddp".
+        methods: keys of `SCALED_METHODS`.
         settings: of the methods.
         steps: simulated, 1 or more; a method that exchanges seldom does at least one exchange.
         seed: of the jitter.
@@ -197,7 +197,6 @@ def scale(
         InputError: an unknown method, a size or number of steps below 1.
     """
     settings = settings or Settings()
-    methods = ["ddp" if method == "ssgd" else method for method in methods]  # its older name
     if steps < 1:
         raise InputError(f"steps = {steps!r}; allowed: a whole number, 1 or more")
     for method in methods:

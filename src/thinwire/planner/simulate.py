@@ -32,7 +32,7 @@ from thinwire.worker.plan import sites_of
 if TYPE_CHECKING:
     from thinwire.cluster import Cluster, Node
 
-__all__ = ["Scene", "Simulated", "simulate", "simulate_until", "trace"]
+__all__ = ["Scene", "simulate", "simulate_until", "trace"]
 
 _AVERAGED = 8
 """Steps that are averaged where chance has a part in them; of all methods, which then meet the same
@@ -44,9 +44,6 @@ _LATE = 32
 _UNALIGNED = 8
 """Periods that are averaged where rounds run beside the steps. The two runs end at different places
 of a round, so their closing rounds don't cancel, and must be a small part of the difference."""
-
-
-Simulated = Prediction
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -12,7 +12,6 @@ if TYPE_CHECKING:
         Spread,
         Target,
         compare,
-        parse_target,
     )
     from thinwire.report.html import report_html
     from thinwire.report.progress import LiveView, RunView
@@ -31,6 +30,7 @@ if TYPE_CHECKING:
     )
     from thinwire.report.recorder import Recorder
     from thinwire.report.render import Rendered, render
+    from thinwire.report.target import parse_target
     from thinwire.report.timeline import write_trace
     from thinwire.report.verdict import remarks, verdict
 
@@ -70,13 +70,14 @@ __all__ = [
 # The page of `share` needs none of these, and each run of it would wait for their loading.
 _NAMES = {
     "columns": "comparison_table",
-    "compare": "Comparison MethodSummary Spread Target compare parse_target",
+    "compare": "Comparison MethodSummary Spread Target compare",
     "html": "report_html",
     "progress": "LiveView RunView",
     "reader": "Follower Record RunRecord read_record",
     "record": "SCHEMA End Eval Header Line Note Run Sample Span Step",
     "recorder": "Recorder",
     "render": "Rendered render",
+    "target": "parse_target",
     "timeline": "write_trace",
     "verdict": "remarks verdict",
 }

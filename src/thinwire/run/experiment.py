@@ -206,7 +206,8 @@ def resolve_auto(job: Job, task: Task) -> Job:
     workload = workload_of_task(task, task.name, job.train.batch)
     plan = job.plan(task.num_train)
     factors: tuple[float, ...] = ()
-    # Under "by_speed" the advice goes by the times of equal batches, so that released runs repeat.
+    # Under "by_speed" the advice goes by the times of equal batches. Stored runs need that: a
+    # resumed run asks for the advice again, and must get the method of its checkpoint.
     if job.train.proportions:
         factors = tuple(share / job.train.batch for share in plan.shares)
         times = zip(compute_times(workload, job.cluster), plan.shares, strict=True)

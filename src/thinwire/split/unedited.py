@@ -18,7 +18,7 @@ from thinwire.errors import InputError, nearest
 from thinwire.extras import needs
 from thinwire.split._miniature import is_out_of_memory
 from thinwire.split.pretrained import check_arguments, split_pretrained
-from thinwire.wire.rendezvous import hide_place
+from thinwire.wire._place import hide_place
 
 __all__ = ["check_settings", "end_splits", "impose_split", "save_splits", "suggest_split"]
 

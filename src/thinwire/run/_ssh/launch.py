@@ -33,7 +33,8 @@ from typing import IO, TextIO
 from thinwire._base.interrupts import handling
 from thinwire._base.system.kind import refuse_windows
 from thinwire.errors import InputError
-from thinwire.run._ssh._hosts import Hosts, Machine, load_hosts
+from thinwire.run._ssh._hosts import Hosts, Machine
+from thinwire.run._ssh._hosts import load_hosts as load_hosts  # for the command line
 from thinwire.run._ssh._relay import Printer, read_lines, shorten_tracebacks
 from thinwire.run._unedited.children import sitecustomize
 from thinwire.run.program import Program
@@ -46,8 +47,6 @@ from thinwire.wire.keys import (
     new_token,
     token_environment,
 )
-
-__all__ = ["Elastic", "Hosts", "Limits", "Machine", "launch_lines", "load_hosts", "run_over_ssh"]
 
 _SUPERVISOR = Path(__file__).with_name("_supervisor.py")
 _SSH_FAILED = 255

@@ -54,18 +54,6 @@ from thinwire.tasks.text import AbstractText
 from thinwire.units import format_time
 from thinwire.worker.parts import parts_of
 
-__all__ = [
-    "Comparing",
-    "Outcome",
-    "Stopped",
-    "compare",
-    "header",
-    "method_specs",
-    "named_cluster",
-    "resume",
-    "with_defaults",
-]
-
 _MINUTE = 52.0
 """Seconds until the winner stops training; starting and the report take the rest of a minute."""
 

@@ -1,5 +1,0 @@
-"""Forwards to `thinwire.measure`."""
-
-from thinwire.measure.fit import commented
-
-__all__ = ["commented"]
