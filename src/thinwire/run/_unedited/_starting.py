@@ -32,8 +32,8 @@ from thinwire.run._unedited._mailbox import Mailbox
 from thinwire.run._unedited._one_folder import follow_script
 from thinwire.run._unedited._resuming import Resuming
 from thinwire.run._unedited._seeding import Seeding, launchers_seed
+from thinwire.wire._place import local_rank
 from thinwire.wire._waiting import meets_all_ranks
-from thinwire.wire.rendezvous import local_rank
 from thinwire.wire.store import launchers_store
 
 _PATIENCE = 120.0

@@ -74,8 +74,9 @@ from thinwire.split.unedited import (
     suggest_split,
 )
 from thinwire.wire._lost import needs_lost_rank
+from thinwire.wire._place import local_rank
 from thinwire.wire._stalls import on_stall
-from thinwire.wire.rendezvous import local_rank, place_from_environment
+from thinwire.wire.rendezvous import place_from_environment
 
 SPLIT = "split"
 """In place of a method's name, as `--split` gives it."""
