@@ -21,10 +21,10 @@ from thinwire.hosts._files.bundle import Bundle
 from thinwire.hosts._files.packages import packages_of
 from thinwire.hosts._messages import File, Package
 from thinwire.hosts._version import code_version
-from thinwire.serve.address import Address
-from thinwire.serve.invitation import Invitation
-from thinwire.serve.invited import Inviter, Purpose, find_host
-from thinwire.serve.listener import Listener
+from thinwire.wire._invitations.address import Address
+from thinwire.wire._invitations.invitation import Invitation
+from thinwire.wire._invitations.invited import Inviter, Purpose, find_host
+from thinwire.wire._invitations.listener import Listener
 from thinwire.wire.keys import make_keys
 
 KEYS = make_keys()

@@ -11,11 +11,11 @@ import pytest
 
 from thinwire._base.system.sockets import reset_at_close
 from thinwire.errors import InputError
-from thinwire.serve import invitation as module
-from thinwire.serve.address import Address
-from thinwire.serve.invitation import Invitation, Kind, is_invitation
-from thinwire.serve.invited import GREETING, Inviter, Purpose, WrongHostError, find_host
-from thinwire.serve.listener import Listener
+from thinwire.wire._invitations import invitation as module
+from thinwire.wire._invitations.address import Address
+from thinwire.wire._invitations.invitation import Invitation, Kind, is_invitation
+from thinwire.wire._invitations.invited import GREETING, Inviter, Purpose, WrongHostError, find_host
+from thinwire.wire._invitations.listener import Listener
 from thinwire.wire.keys import Keys, make_keys, new_keys, read_keys
 
 KEYS = make_keys()

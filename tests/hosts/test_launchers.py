@@ -20,9 +20,9 @@ from thinwire.errors import InputError
 from thinwire.hosts import _cards
 from thinwire.hosts._meeting.ports import describe_port, rank_ports
 from thinwire.hosts._ranks import ranks as _ranks
-from thinwire.serve.address import Address
-from thinwire.serve.invitation import Invitation
-from thinwire.serve.invited import GREETING
+from thinwire.wire._invitations.address import Address
+from thinwire.wire._invitations.invitation import Invitation
+from thinwire.wire._invitations.invited import GREETING
 from thinwire.wire.keys import Keys, make_keys
 
 pytestmark = [pytest.mark.slow, pytest.mark.distributed]

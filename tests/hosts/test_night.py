@@ -19,9 +19,9 @@ from thinwire.hosts._meeting import lobby as _lobby
 from thinwire.hosts._meeting.entering import Entrance
 from thinwire.hosts._messages import Done, File, Help, Ready
 from thinwire.hosts.joiner import Joining, join_run
-from thinwire.serve.address import Address
-from thinwire.serve.invitation import Kind
-from thinwire.serve.listener import hang_up
+from thinwire.wire._invitations.address import Address
+from thinwire.wire._invitations.invitation import Kind
+from thinwire.wire._invitations.listener import hang_up
 
 pytestmark = pytest.mark.slow
 

@@ -7,7 +7,7 @@ import pytest
 
 from thinwire.hosts._files.reads import Reads
 from thinwire.hosts.pairs import pairings
-from thinwire.serve.invited import Purpose, call
+from thinwire.wire._invitations.invited import Purpose, call
 
 pytestmark = [pytest.mark.slow, pytest.mark.distributed]
 

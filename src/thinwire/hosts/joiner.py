@@ -24,7 +24,6 @@ from thinwire.hosts._channel import Channel
 from thinwire.hosts._files.hub import JoinersFolder
 from thinwire.hosts._files.sending import host_name
 from thinwire.hosts._meeting.entering import Entrance
-from thinwire.hosts._meeting.entering import connect as connect
 from thinwire.hosts._meeting.ports import open_listener, rank_ports, span
 from thinwire.hosts._meeting.staying import pair, stay
 from thinwire.hosts._messages import Ready, Start

@@ -14,8 +14,6 @@ from thinwire.wire._connections import Contact
 from thinwire.wire._late_join import LateJoin
 from thinwire.wire._transport import Transport
 
-__all__ = ["Contact", "Entrance"]
-
 
 class Entrance:
     """Of one process in a run that was connected with a `capacity`.

@@ -39,26 +39,13 @@ from thinwire.wire._late_join import LateJoin
 from thinwire.wire._place import (
     TLS,
     Place,
-    hide_place,
     is_encrypted,
     is_invited,
-    local_rank,
     place_from_environment,
 )
 from thinwire.wire._waiting import meets_all_ranks
 from thinwire.wire._warning import warn
 from thinwire.wire.store import open_store, reachable_master
-
-__all__ = [
-    "Meeting",
-    "Place",
-    "hide_place",
-    "local_rank",
-    "meet",
-    "open_store",
-    "place_from_environment",
-    "reachable_master",
-]
 
 T = TypeVar("T")
 
