@@ -13,9 +13,11 @@ from sklearn import metrics
 from typer.testing import CliRunner
 
 from thinwire.api import fed
+from thinwire.api._scoring import score
 from thinwire.cli.main import app
 from thinwire.federated._answer_counts import checked_counts, count_answers, figures_of_counts
-from thinwire.federated.flower.rounds import Coordinator, Site
+from thinwire.federated.flower.rounds import Coordinator
+from thinwire.federated.flower.site import Site
 from thinwire.federated.flower.sites import Sites
 from thinwire.federated.privacy.gate import Gate
 from thinwire.federated.study import train_images
@@ -99,7 +101,7 @@ def test_a_server_reports_the_auc_and_saves_both_rules(data, tmp_path, secure):
     answers = json.loads((tmp_path / "results.json").read_text())["answers"]
     assert_scores_are_of(answers, [tmp_path / site for site in COUNTS], data)
     assert shifts(tmp_path / "model") == pytest.approx(POOLED, abs=1e-4)
-    exact = fed.score(tmp_path, data, only="test", out=tmp_path)["scores"]["mean AUC"][0]
+    exact = score(tmp_path, data, only="test", out=tmp_path)["scores"]["mean AUC"][0]
     one_tie = 0.5 / (4 * 16) / 3
     assert answers["balanced"]["auc"][0] == pytest.approx(exact, abs=one_tie)
     assert "mean AUC" in (tmp_path / "report.html").read_text("utf-8")
@@ -167,7 +169,7 @@ def test_an_earlier_model_that_overfavours_rare_classes_says_so(
     if run is simulate:
         assert (predicted(out), predicted(out, answer="probable")) == (resumed, probable)
     printed = CliRunner().invoke(app, ["fed", "predict", str(out), str(photo)]).output
-    notes = fed.score(out, data / "north/test", out=tmp_path)["notes"]
+    notes = score(out, data / "north/test", out=tmp_path)["notes"]
     assert ("misnames" in printed) == ("misnames" in notes[-1]) == balance
     moved = shutil.copytree(out / "model", tmp_path / "model")
     assert "If version 0.5.0" in predicted(moved)["caution"]

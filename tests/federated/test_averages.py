@@ -16,7 +16,8 @@ from torch import nn
 from thinwire.errors import InputError
 from thinwire.federated import Settings, TensorWorkload, build_model, central, simulate
 from thinwire.federated.client import batches
-from thinwire.federated.flower.rounds import Coordinator, Site
+from thinwire.federated.flower.rounds import Coordinator
+from thinwire.federated.flower.site import Site
 from thinwire.federated.flower.sites import Sites
 from thinwire.federated.images import averages_for, settings_of_run
 from thinwire.federated.machines import SITES

@@ -18,7 +18,8 @@ from safetensors.torch import load_file
 
 from thinwire.errors import InputError, ThinwireError
 from thinwire.federated.flower.keys import ServerKeys, SiteKeys, new_keys, read_keys
-from thinwire.federated.flower.rounds import Coordinator, Site
+from thinwire.federated.flower.rounds import Coordinator
+from thinwire.federated.flower.site import Site
 from thinwire.federated.flower.sites import Sites, attend
 from thinwire.federated.flower.transport import SuperNode, check_local, superlink
 from thinwire.federated.message import Message

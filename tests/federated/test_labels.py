@@ -12,7 +12,8 @@ from sklearn.metrics import roc_auc_score
 
 from thinwire.api import fed, skin
 from thinwire.errors import InputError, ThinwireError
-from thinwire.federated.flower.rounds import Coordinator, Site
+from thinwire.federated.flower.rounds import Coordinator
+from thinwire.federated.flower.site import Site
 from thinwire.federated.flower.sites import Sites
 from thinwire.federated.privacy.gate import Gate
 from thinwire.federated.study import train_images

@@ -22,7 +22,8 @@ from thinwire.federated.privacy.budget import Budget, epsilon_of
 from thinwire.federated.privacy.gate import Field, Gate
 from thinwire.federated.privacy.image_list import ImageList
 from thinwire.federated.privacy.inventory import content_digest
-from thinwire.federated.privacy.ledger import Ledger, ledger_file
+from thinwire.federated.privacy.ledger import Ledger
+from thinwire.federated.privacy.ledger_files import ledger_file
 from thinwire.federated.privacy.masks import FixedPoint
 from thinwire.federated.privacy.patients import split_by_patient
 from thinwire.federated.privacy.refusals import Kind, RefusalError

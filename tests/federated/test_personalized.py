@@ -31,7 +31,8 @@ from thinwire.federated import (
 )
 from thinwire.federated.client import batches
 from thinwire.federated.flower import trees
-from thinwire.federated.flower.rounds import Coordinator, Site
+from thinwire.federated.flower.rounds import Coordinator
+from thinwire.federated.flower.site import Site
 from thinwire.federated.flower.sites import Sites
 from thinwire.federated.privacy.gate import Gate
 from thinwire.federated.study import train_images

@@ -23,14 +23,16 @@ from thinwire.cli.main import app
 from thinwire.cli.privacy import ask_staff
 from thinwire.errors import InputError, ThinwireError
 from thinwire.federated import Settings
-from thinwire.federated.flower.rounds import Coordinator, Site
+from thinwire.federated.flower.rounds import Coordinator
+from thinwire.federated.flower.site import Site
 from thinwire.federated.flower.sites import Sites
 from thinwire.federated.images import ImageWorkload
 from thinwire.federated.predicting import predict
 from thinwire.federated.privacy import gate, head
 from thinwire.federated.privacy.gate import Gate
 from thinwire.federated.privacy.inventory import entry_of
-from thinwire.federated.privacy.ledger import Ledger, ledger_file
+from thinwire.federated.privacy.ledger import Ledger
+from thinwire.federated.privacy.ledger_files import ledger_file
 from thinwire.federated.privacy.patients import on_own_scales, whom_the_budget_protects
 from thinwire.federated.privacy.refusals import DeclinedError, Kind, RefusalError
 from thinwire.federated.privacy.terms import Limits

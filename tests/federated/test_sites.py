@@ -17,7 +17,8 @@ from safetensors.torch import load_file
 from thinwire.api import fed
 from thinwire.errors import InputError, ThinwireError
 from thinwire.federated.flower import trees
-from thinwire.federated.flower.rounds import Coordinator, Site
+from thinwire.federated.flower.rounds import Coordinator
+from thinwire.federated.flower.site import Site
 from thinwire.federated.flower.sites import Sites
 from thinwire.federated.images import ImageWorkload
 from thinwire.federated.privacy.gate import Gate

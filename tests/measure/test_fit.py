@@ -362,7 +362,7 @@ def test_every_measured_value_says_how_it_was_measured():
 
 def test_a_plan_reads_the_file():
     answer = plan(make_workload("resnet20", batch=32), read_back(fit(surveyed())))
-    assert answer["ssgd"].samples_per_second > 0
+    assert answer["ddp"].samples_per_second > 0
 
 
 def test_the_layer_times_are_those_measured_and_none_stays_none():

@@ -13,6 +13,7 @@ from sklearn import metrics
 from typer.testing import CliRunner
 
 from thinwire.api import fed, skin
+from thinwire.api._scoring import score
 from thinwire.cli.main import app
 from thinwire.errors import InputError
 from thinwire.federated.study import train_images
@@ -114,7 +115,7 @@ def test_scores_in_all_and_by_group_are_scikit_learns(root, tmp_path, kind, answ
         config["answer_shifts"]["probable"][5] = 5
         file.write_text(json.dumps(config))
     api, images = {"skin": skin, "fed": fed}[kind], read_images(root / "new")
-    results = api.score(folder, images.root, by=["skin_tone"], answer=answer, out=tmp_path)
+    results = score(folder, images.root, by=["skin_tone"], answer=answer, out=tmp_path)
     assert results["answers"]["balanced"] != results["answers"]["probable"]
     groups = results["by"]["skin_tone"]
     assert {tone: own["too_small"] for tone, own in groups.items()} == {"<b>V": True, "II": False}
@@ -151,7 +152,7 @@ def test_another_spelling_is_the_same_class_and_an_unknown_one_is_missed(root, t
     assert scores["accuracy"][0] == scores["top-5 accuracy"][0] == 0.5
     for options in {"by": ["tone"]}, {"only": "test"}, {"answer": "best"}:
         with pytest.raises(InputError, match=f"--{next(iter(options))}"):
-            skin.score(root / "skin", file, **options)
+            score(root / "skin", file, **options)
 
 
 @pytest.mark.parametrize("task", ["findings", "segmentation", "detection"])
@@ -169,7 +170,7 @@ def test_other_tasks_are_scored_beside_a_class_that_the_model_lacks(root, tmp_pa
     classes, size = (["background", "a"], 8) if task == "segmentation" else (["a"], 32)
     model = VisionTask(ModelSettings(task=task, classes=classes, model="small", size=size))
     model.save(tmp_path / "model")
-    results = fed.score(tmp_path / "model", tmp_path, by=["site"], out=tmp_path)
+    results = score(tmp_path / "model", tmp_path, by=["site"], out=tmp_path)
     scores = {name: own["score"][0] for name, own in results["by"]["site"]["0"]["by_class"].items()}
     answers = list(model.predict(files[:4]))
     if task == "findings":

@@ -11,6 +11,7 @@ from sklearn.metrics import roc_auc_score
 
 from thinwire.errors import InputError
 from thinwire.skin import detector, heads, scores
+from thinwire.skin.calibration import calibrate
 from thinwire.skin.folds import assign_folds
 from thinwire.skin.settings import members_of
 
@@ -50,14 +51,14 @@ def test_calibration_recovers_the_temperature():
     torch.manual_seed(0)
     true, counts = 2 * torch.randn(4000, 3), torch.tensor([8.0, 1.5, 0.5])
     labels = torch.multinomial((true + counts.log()).softmax(1), 1)[:, 0]
-    scale, offsets, _ = heads.calibrate(300 * true, labels, counts)
+    scale, offsets, _ = calibrate(300 * true, labels, counts)
     assert 300 * scale == pytest.approx(1, abs=0.07)
     assert offsets.abs().max() < 0.1
 
 
 def test_six_separable_images_give_no_certainty():
     labels = torch.arange(6) % 2
-    scale, _, _ = heads.calibrate(torch.eye(2)[labels], labels, torch.ones(2))
+    scale, _, _ = calibrate(torch.eye(2)[labels], labels, torch.ones(2))
     assert 0.8 < torch.tensor(scale).sigmoid() < 0.95
 
 

@@ -12,6 +12,7 @@ from PIL import Image
 from safetensors.torch import load_file, save_file
 
 from thinwire.api import fed, skin
+from thinwire.api._scoring import score
 from thinwire.federated._answer_counts import class_aucs, count_answers
 from thinwire.federated.images import ImageWorkload
 from thinwire.federated.settings import Settings
@@ -191,7 +192,7 @@ def test_a_skin_model_with_one_limit_answers_as_it_did_and_says_so(root, tmp_pat
         results = train(read_images(root / "many"), tmp_path, members_of(None, ["small@32"]))
     assert WARNING in results["notes"][-1]
     assert WARNING in (tmp_path / "report.html").read_text("utf-8")
-    assert WARNING in skin.score(tmp_path, root / "two/test", out=tmp_path)["verdict"]
+    assert WARNING in score(tmp_path, root / "two/test", out=tmp_path)["verdict"]
 
     tensors = load_file(file := tmp_path / "heads.safetensors")
     save_file(tensors | {"divisors": tensors["counts"].clamp(min=64)}, file)

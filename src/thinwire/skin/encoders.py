@@ -16,9 +16,9 @@ from thinwire.skin.detector import GRID, Corners, detect
 from thinwire.skin.settings import Member
 from thinwire.vision.backbones import load_backbone, stored_levels
 from thinwire.vision.decode import load_image
-from thinwire.vision.features import FeatureCache, to_pixels
+from thinwire.vision.features import FeatureCache
 from thinwire.vision.images import Levels, Record
-from thinwire.vision.networks import Backbone
+from thinwire.vision.networks import Backbone, to_pixels
 
 _SIDE = 512
 _MARGIN = 0.15

@@ -22,8 +22,7 @@ from thinwire.skin.clinic import Clinic
 from thinwire.skin.detector import Corners, annotated
 from thinwire.skin.encoders import Encoders, crop, frozen_encoders, open_image, pretrained
 from thinwire.skin.settings import FineTuning, Member
-from thinwire.vision.features import to_pixels
-from thinwire.vision.networks import Backbone
+from thinwire.vision.networks import Backbone, to_pixels
 
 _SAVE_EVERY = 100
 _DEADLINE = 3600  # ranks read their images and fit the detector at their own pace

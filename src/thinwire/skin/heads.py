@@ -18,7 +18,6 @@ from torch.nn import functional as F
 
 from thinwire.skin._hidden_layer import Network, Scaling
 from thinwire.skin.calibration import PRESENT
-from thinwire.skin.calibration import calibrate as calibrate
 from thinwire.skin.folds import NUM_FOLDS
 
 SHRINKAGES = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0)

@@ -18,9 +18,6 @@ from torch import Tensor, nn
 
 from thinwire.errors import InputError
 from thinwire.vision.images import OWN_EXTREMES, Record
-from thinwire.vision.networks import to_pixels
-
-__all__ = ["FeatureCache", "MemoryCache", "image_key", "to_pixels"]
 
 _CHUNK = 16
 _MIN_FREE_DISK = 2 * 2**30

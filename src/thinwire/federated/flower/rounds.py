@@ -17,7 +17,7 @@ from thinwire.errors import InputError, ThinwireError
 from thinwire.federated import _answer_counts, summed, tallies
 from thinwire.federated.attendance import attendance
 from thinwire.federated.flower.results import ALL, Results
-from thinwire.federated.flower.site import Site, declared
+from thinwire.federated.flower.site import declared
 from thinwire.federated.flower.sites import Say, Sites
 from thinwire.federated.images import ImageWorkload, averages_for, settings_of_run
 from thinwire.federated.message import Message
@@ -38,8 +38,6 @@ from thinwire.vision._rules import Rules
 from thinwire.vision.images import OWN_EXTREMES, RULES, TASKS, in_order
 from thinwire.vision.metrics import Scores, Tally
 from thinwire.vision.task import ModelSettings, VisionTask
-
-__all__ = ["Coordinator", "Site"]
 
 _MAX_EMPTY_ROUNDS = 3
 _RESULTS = ("results.json", "report.html")

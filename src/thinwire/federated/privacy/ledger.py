@@ -28,9 +28,7 @@ from urllib.parse import unquote
 
 from thinwire.federated.privacy.budget import Budget, epsilon_of
 from thinwire.federated.privacy.inventory import HASH_LENGTH, Inventory, short_hash
-from thinwire.federated.privacy.inventory import content_digest as content_digest
 from thinwire.federated.privacy.ledger_files import Line, opened
-from thinwire.federated.privacy.ledger_files import ledger_file as ledger_file
 from thinwire.federated.privacy.masks import derive
 from thinwire.federated.privacy.refusals import WAYS_ON, Kind, RefusalError
 from thinwire.federated.privacy.terms import Limits
