@@ -33,21 +33,8 @@ from thinwire.report.target import (
     accuracies_of,
     loss_metric,
     losses_of,
-    parse_target,
     target_of,
 )
-
-__all__ = [
-    "BASELINES",
-    "Comparison",
-    "MethodSummary",
-    "Spread",
-    "Target",
-    "compare",
-    "parse_target",
-    "tied",
-    "time_to",
-]
 
 BASELINES = ("ddp", "ssgd", "alone")
 """Plain DDP, the same without overlap, and the fastest machine by itself."""
