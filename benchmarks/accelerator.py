@@ -61,6 +61,8 @@ from thinwire._base.allocator import keep_freed_memory
 from thinwire._base.observing import one_line
 from thinwire._base.printing import page
 from thinwire.api._doctor.checks import check_share
+from thinwire.bench.measure import measure
+from thinwire.bench.mode import Mode
 from thinwire.bench.operations import matmul
 from thinwire.bench.render import card_report
 from thinwire.compress import accumulate_and_select, num_kept
@@ -359,12 +361,12 @@ def products(side: int, device: torch.device, seconds: float) -> dict[str, list[
     # Its import starts CUDA, after which the ranks of part 5 could no longer choose their GPUs.
     from torch.utils.benchmark import Timer
 
-    mode, meter, work = bench.Mode(), DeviceMeter(device), matmul(str(side), side, side, side)
+    mode, meter, work = Mode(), DeviceMeter(device), matmul(str(side), side, side, side)
     operands = {name: torch.randn(side, side, device=device) for name in "ab"}
     timer = Timer("a @ b", globals=operands, num_threads=torch.get_num_threads())
     times: dict[str, list[float]] = {"torch's Timer": [], "thinwire": []}
     for _ in range(ROUNDS):
-        times["thinwire"].append(bench.measure(work, device, mode, seconds, meter).time)
+        times["thinwire"].append(measure(work, device, mode, seconds, meter).time)
         with mode.in_force():
             times["torch's Timer"].append(timer.blocked_autorange(min_run_time=seconds).median)
     return times

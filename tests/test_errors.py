@@ -17,11 +17,10 @@ ALL = [
 ]
 
 
-def test_every_error_is_a_thinwire_error_and_is_exported():
+def test_every_error_is_a_thinwire_error():
     assert len(ALL) >= 10
     for cls in ALL:
         assert issubclass(cls, ThinwireError)
-        assert cls.__name__ in errors.__all__
 
 
 def test_only_what_a_user_can_correct_exits_with_2():

@@ -181,7 +181,7 @@ def work_in_cli(path: Path, text: str) -> list[str]:
     for line, name in imports(text, path):
         top, package, *rest = [*name.split("."), ""]
         foreign = top == "thinwire" and package not in ("api", "cli", "_version")
-        if f"{package}.{rest[0]}" in FOLDERS_FOR_CLI:
+        if ".".join([package, *rest[:1]]) in FOLDERS_FOR_CLI:
             rest = rest[1:]
         private = foreign and any(part.startswith("_") for part in rest)
         if private or any(f"{name}.".startswith(f"{module}.") for module in NOT_IN_CLI):

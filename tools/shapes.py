@@ -13,7 +13,8 @@ from pathlib import Path
 
 from PIL import Image, ImageDraw
 
-from thinwire.vision import read_images, train_test
+from thinwire.vision import read_images
+from thinwire.vision.splits import train_test
 from thinwire.vision.task import VisionTask
 
 PICTURE = Path(__file__).parents[1] / "docs/images/federated.png"

@@ -29,9 +29,10 @@ import numpy as np
 import torch
 from torch import nn
 
-from thinwire.federated import Round, Settings, TensorWorkload, build_model, simulate
+from thinwire.federated import Settings, TensorWorkload, build_model, simulate
 from thinwire.federated.client import batches
 from thinwire.federated.machines import SITES
+from thinwire.federated.server import Round
 from thinwire.methods.averaging import choose
 from thinwire.seeds import seed_for
 from thinwire.tasks.digits import Digits

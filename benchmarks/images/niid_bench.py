@@ -19,7 +19,8 @@ from torch import nn
 from torch.nn.functional import conv2d, max_pool2d, pad
 
 from thinwire._base.allocator import keep_freed_memory
-from thinwire.federated import Round, Settings, TensorWorkload, simulate
+from thinwire.federated import Settings, TensorWorkload, simulate
+from thinwire.federated.server import Round
 from thinwire.tasks.images import FashionMnist
 from thinwire.worker.parts import parts_of
 

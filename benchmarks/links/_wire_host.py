@@ -31,6 +31,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from common.netns import on_the_wire
 from links._wire_models import Emulated, RandomImages, Shapes, SleepingModel, load_shapes
 from thinwire import collectives as co
+from thinwire.collectives.sparse import Plain
 from thinwire.compress import add_sets
 from thinwire.compress._native import kernels
 from thinwire.compress.coded import Coded
@@ -234,7 +235,7 @@ class Host:
 
         calls = {"topk": topk, "gtopk": gtopk}
         name, how = row["method"].split()
-        exchange, form = calls[name], Coded() if how == "coded" else co.Plain()
+        exchange, form = calls[name], Coded() if how == "coded" else Plain()
         kernels()  # loaded before what is timed
         took, sent, wire = [], 0, 0
         for step in range(row["warmup"] + row["steps"]):

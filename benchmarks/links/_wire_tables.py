@@ -6,13 +6,8 @@ from typing import Any
 
 from links._wire_rows import EXCHANGES, KEPT, NUMEL
 from thinwire._base.passes import coded_size
-from thinwire.collectives import (
-    Plain,
-    Sparse,
-    all_gather_sparse,
-    costs,
-    gtopk_all_reduce,
-)
+from thinwire.collectives import Sparse, all_gather_sparse, costs, gtopk_all_reduce
+from thinwire.collectives.sparse import Plain
 from thinwire.compress import select_top
 from thinwire.compress.coded import Coded
 from thinwire.planner import quick_cluster

@@ -20,7 +20,8 @@ import torch
 import torch.nn.functional as F
 
 from thinwire._base.allocator import keep_freed_memory
-from thinwire.bench import Mode, measure
+from thinwire.bench.measure import measure
+from thinwire.bench.mode import Mode
 from thinwire.bench.own_model import own_model
 from thinwire.energy.device import DeviceMeter
 

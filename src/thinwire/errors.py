@@ -12,20 +12,6 @@ import inspect
 from collections.abc import Iterable
 from typing import Literal, get_args, get_origin
 
-__all__ = [
-    "DeadlineError",
-    "DeadlockError",
-    "InputError",
-    "NonFiniteError",
-    "PeerDiedError",
-    "PeerFinishedError",
-    "RendezvousError",
-    "ThinwireError",
-    "WaitInBackwardError",
-    "WorkerFailedError",
-    "nearest",
-]
-
 
 class ThinwireError(Exception):
     """The base class of every error that thinwire raises on purpose.

@@ -8,8 +8,6 @@ from contextlib import contextmanager
 from thinwire._base.installing import install_command
 from thinwire.errors import InputError
 
-__all__ = ["needs"]
-
 
 @contextmanager
 def needs(package: str, purpose: str) -> Iterator[None]:

@@ -26,24 +26,6 @@ from typing import Any, Literal, TypeAlias
 from thinwire._base.numbers import read_number
 from thinwire.errors import InputError
 
-__all__ = [
-    "Quantity",
-    "exact_text",
-    "format_compute",
-    "format_count",
-    "format_energy",
-    "format_power",
-    "format_rate",
-    "format_size",
-    "format_time",
-    "parse_compute",
-    "parse_count",
-    "parse_power",
-    "parse_rate",
-    "parse_size",
-    "parse_time",
-]
-
 Quantity: TypeAlias = Literal["byte_rate", "compute", "power", "rate", "size", "time"]
 
 # Enough for every float times every prefix without rounding: shortest reprs have 17 digits.

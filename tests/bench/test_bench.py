@@ -9,24 +9,15 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from replayed_meter import Recording, ReplayedMeter
 
-from thinwire.bench import (
-    Card,
-    Mode,
-    Row,
-    Work,
-    compare,
-    measure,
-    modes_of,
-    read_card,
-    run_list,
-    works,
-)
+from thinwire.bench import Card, compare, modes_of, read_card, run_list, works
+from thinwire.bench.measure import Row, measure
+from thinwire.bench.mode import Mode
 from thinwire.bench.networks import networks
 from thinwire.bench.operations import attention, convolution, matmul, operations, recurrent
 from thinwire.bench.render import bench_html, card_remarks, columns
-from thinwire.bench.work import Ready, counted_flops, operation
-from thinwire.energy import Recording, ReplayedMeter
+from thinwire.bench.work import Ready, Work, counted_flops, operation
 from thinwire.errors import InputError
 
 CPU = torch.device("cpu")

@@ -9,7 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from thinwire.bench import Card, Mode, Row
+from thinwire.bench import Card
+from thinwire.bench.measure import Row
+from thinwire.bench.mode import Mode
 from thinwire.cluster import load_cluster
 
 cli = importlib.import_module("thinwire.cli.main")

@@ -9,7 +9,8 @@ import torch
 from torch import nn
 
 from thinwire.api.bench import measure_device
-from thinwire.bench import Mode, compare, read_card
+from thinwire.bench import compare, read_card
+from thinwire.bench.mode import Mode
 from thinwire.bench.networks import ctc_loss
 from thinwire.bench.own_model import own_model
 from thinwire.errors import InputError

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import pytest
 
-from thinwire.models import load_table, published_table
+from thinwire.models import ModelTable, published_table
 
 cli = importlib.import_module("thinwire.cli.main")  # the package has a function of that name
 
@@ -50,7 +50,7 @@ def test_json_and_toml_hold_everything(model, tmp_path):
     assert code == 0
     table = published_table("alexnet").at_batch(8)
     assert json.loads(out) == json.loads(json.dumps(table.to_dict()))
-    assert load_table(tmp_path / "alexnet.toml") == table
+    assert ModelTable.from_toml((tmp_path / "alexnet.toml").read_text()) == table
 
 
 @pytest.mark.slow

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import pytest
 import torch
+from message_faults import Delay
 from torch import nn
 
 from thinwire.coded import CodedLinear, CodedSGD, Master, NotEnoughAnswersError
 from thinwire.errors import InputError, ThinwireError, WorkerFailedError
-from thinwire.wire import Crash, Delay, Work
+from thinwire.wire import Crash, Work
 
 STEPS = 12
 SETTINGS = {"lr": 0.03, "momentum": 0.9, "weight_decay": 0.01, "nesterov": True}
@@ -125,8 +126,11 @@ def test_gradients_are_clipped_by_the_norm_of_all(coded):
         norm = nn.utils.clip_grad_norm_(model.parameters(), 0.5)
         norms["plain"].append(float(norm))
 
+    def clip(_, stepper):
+        params = [p for group in stepper.param_groups for p in group["params"]]
+        norms["coded"].append(float(nn.utils.clip_grad_norm_(params, 0.5)))
+
     def program(master):
-        clip = lambda _, stepper: norms["coded"].append(stepper.clip_norm(0.5))  # noqa: E731
         return with_codes(master, clip=clip)
 
     check_equal(coded(program, 6), plain(clip=clip_plain))

@@ -6,11 +6,12 @@ import copy
 
 import pytest
 import torch
+from message_faults import Drop, Partition
 from torch import nn
 
 from thinwire.coded import CodedLinear, CodedSGD, NotEnoughAnswersError, code_layers
 from thinwire.errors import InputError
-from thinwire.wire import Crash, Drop, Partition, Work
+from thinwire.wire import Crash, Work
 
 
 def train_beside_plain(master, update="workers", steps=16):

@@ -8,8 +8,8 @@ import torch
 from thinwire import collectives as co
 from thinwire._base.passes import coded_size
 from thinwire.collectives import costs, traffic
-from thinwire.collectives.oktopk import adjusted
-from thinwire.collectives.sparse import Sparse
+from thinwire.collectives.oktopk import adjusted, even_regions
+from thinwire.collectives.sparse import Plain, Sparse
 from thinwire.compress import select_top
 from thinwire.compress.coded import Coded
 from thinwire.compress.cost import code_work
@@ -28,7 +28,7 @@ def own_set(rank: int, k: int = K, numel: int = NUMEL, skew: float = 0.0) -> Spa
 
 
 def even(size: int, numel: int = NUMEL) -> list[int]:
-    return co.even_regions(numel, size)
+    return even_regions(numel, size)
 
 
 def entries(s: Sparse) -> list[tuple[int, float]]:
@@ -232,7 +232,7 @@ def test_coded_entries_have_the_same_sum(lab, size, skew, threshold):
     for borders in (None, even(size), one_owner, [0, *[3] * (size - 1), NUMEL]):
         plain, coded = (
             lab.run(size, lambda c, f=form, b=borders: program(c, f, b))
-            for form in (co.Plain(), Coded())
+            for form in (Plain(), Coded())
         )
         for (a, at_a), (b, at_b) in zip(plain, coded, strict=True):
             assert entries(a) == entries(b)

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from thinwire import collectives as co
-from thinwire.collectives.sparse import Sparse, index_dtype, keep_largest
+from thinwire.collectives.sparse import Sparse, index_dtype, keep_largest, merge, split_top
 from thinwire.compress import select_top
 from thinwire.errors import InputError, NonFiniteError, WorkerFailedError
 from thinwire.seeds import generator_for
@@ -52,10 +52,10 @@ def test_merge_is_dense_addition_then_top_k(coarse):
         k = 1 + case % min(5, numel)
         a = random_set(k, numel, case, "a", coarse=coarse)
         b = random_set(k, numel, case, "b", coarse=coarse)
-        merged = co.top(co.merge(a, b), k)
+        merged = co.top(merge(a, b), k)
         assert entries(merged) == reference_merge(a, b, k)
         dense = a.to_dense() + b.to_dense()
-        assert torch.equal(co.merge(a, b).to_dense(), dense)
+        assert torch.equal(merge(a, b).to_dense(), dense)
         if int((dense != 0).sum()) >= k and not (merged.value == 0).any():
             assert same(merged, select_top(dense, k))
 
@@ -63,31 +63,31 @@ def test_merge_is_dense_addition_then_top_k(coarse):
 def test_merge_is_commutative_to_the_bit():
     for case in range(30):
         a, b = (random_set(40, 100, case, name) for name in "ab")
-        assert same(co.merge(a, b), co.merge(b, a))
+        assert same(merge(a, b), merge(b, a))
 
 
 def test_merge_keeps_indices_whose_values_cancel():
     a = Sparse(torch.tensor([1, 4]).int(), torch.tensor([2.0, 1.0]), 9)
     b = Sparse(torch.tensor([4, 8]).int(), torch.tensor([-1.0, 3.0]), 9)
-    assert entries(co.merge(a, b)) == [(1, 2.0), (4, 0.0), (8, 3.0)]
-    assert entries(co.top(co.merge(a, b), 2)) == [(1, 2.0), (8, 3.0)]
+    assert entries(merge(a, b)) == [(1, 2.0), (4, 0.0), (8, 3.0)]
+    assert entries(co.top(merge(a, b), 2)) == [(1, 2.0), (8, 3.0)]
 
 
 def test_merge_with_nothing_is_the_other():
     s, nothing = random_set(5, 20), random_set(0, 20)
-    assert same(co.merge(s, nothing), s)
-    assert same(co.merge(nothing, s), s)
-    assert len(co.merge(nothing, nothing)) == 0
+    assert same(merge(s, nothing), s)
+    assert same(merge(nothing, s), s)
+    assert len(merge(nothing, nothing)) == 0
 
 
 def test_merge_reaches_the_ends_of_large_vectors():
     numel = 2**31
     a = Sparse(torch.tensor([0, numel - 1]).int(), torch.tensor([1.0, 2.0]), numel)
-    merged = co.merge(a, a)
+    merged = merge(a, a)
     assert entries(merged) == [(0, 2.0), (numel - 1, 4.0)]
     assert (index_dtype(numel), index_dtype(numel + 1)) == (torch.int32, torch.int64)
     wide = Sparse(torch.tensor([5, numel]), torch.tensor([1.0, 2.0]), numel + 1)
-    assert entries(co.merge(wide, wide))[1] == (numel, 4.0)
+    assert entries(merge(wide, wide))[1] == (numel, 4.0)
 
 
 def test_ties_go_to_the_smaller_index():
@@ -100,7 +100,7 @@ def test_ties_go_to_the_smaller_index():
 def test_split_top_divides_without_loss():
     for k in (1, 7, 39, 40, 50):
         s = random_set(40, 90, k, coarse=True)
-        kept, rest = co.split_top(s, k)
+        kept, rest = split_top(s, k)
         assert same(kept, co.top(s, k))
         assert len(kept) + len(rest) == 40
         assert torch.equal(kept.to_dense() + rest.to_dense(), s.to_dense())
@@ -116,7 +116,7 @@ def test_sum_of_many_sets_is_the_dense_sum():
 def test_an_overflowing_sum_is_refused_not_selected_from():
     big = Sparse(torch.arange(3).int(), torch.full((3,), 3e38), 3)
     with pytest.raises(NonFiniteError, match="NaN or infinite"):
-        co.top(co.merge(big, big), 2)
+        co.top(merge(big, big), 2)
 
 
 def test_entries_are_added_into_dense_tensors_of_any_float_dtype_and_shape():
@@ -145,10 +145,10 @@ INDEX, VALUE = torch.tensor([1, 2]).int(), torch.tensor([1.0, 2.0])
         (lambda: Sparse(INDEX.long(), VALUE, 9), "for 9 elements it is torch.int32"),
         (lambda: Sparse(INDEX, VALUE.half(), 9), "valid: torch.float32, torch.float64"),
         (lambda: Sparse(INDEX, VALUE.to("meta"), 9), "both must be on cpu"),
-        (lambda: co.merge(Sparse(INDEX, VALUE, 9), Sparse(INDEX, VALUE, 8)), "of 9 x .* and 8 x"),
-        (lambda: co.merge(Sparse(INDEX, VALUE, 9), Sparse(INDEX, VALUE.double(), 9)), "float64"),
+        (lambda: merge(Sparse(INDEX, VALUE, 9), Sparse(INDEX, VALUE, 8)), "of 9 x .* and 8 x"),
+        (lambda: merge(Sparse(INDEX, VALUE, 9), Sparse(INDEX, VALUE.double(), 9)), "float64"),
         (lambda: co.top(Sparse(INDEX, VALUE, 9), 0), "k = 0; it must be >= 1"),
-        (lambda: co.split_top(Sparse(INDEX, VALUE, 9), -1), "k = -1"),
+        (lambda: split_top(Sparse(INDEX, VALUE, 9), -1), "k = -1"),
         (lambda: co.sum_sparse([]), "at least one"),
         (
             lambda: Sparse(INDEX, VALUE, 9).add_into(torch.zeros(8)),
@@ -165,9 +165,9 @@ def test_meta_sets_stand_for_their_nominal_sizes():
     def meta(k):
         return select_top(torch.empty(100, device="meta"), k)
 
-    merged = co.merge(meta(30), meta(40))
-    assert (len(merged), len(co.top(merged, 30)), len(co.merge(merged, meta(40)))) == (70, 30, 100)
-    assert [len(s) for s in co.split_top(merged, 30)] == [30, 40]
+    merged = merge(meta(30), meta(40))
+    assert (len(merged), len(co.top(merged, 30)), len(merge(merged, meta(40)))) == (70, 30, 100)
+    assert [len(s) for s in split_top(merged, 30)] == [30, 40]
     assert merged.is_meta
     assert merged.to_dense().is_meta
     assert len(merged.scaled(2.0)) == 70

@@ -9,7 +9,8 @@ from tiny_pictures import photo, square
 
 from thinwire.federated.study import train_images
 from thinwire.testing.processes import run_processes
-from thinwire.vision import Box, read_images
+from thinwire.vision import read_images
+from thinwire.vision.images import Box
 
 pytestmark = pytest.mark.device
 

@@ -8,8 +8,9 @@ import threading
 from pathlib import Path
 
 import pytest
+from replayed_meter import Recording, ReplayedMeter
 
-from thinwire.energy import Energy, Recording, ReplayedMeter, measured, meter_here
+from thinwire.energy import Energy, measured, meter_here
 from thinwire.energy.nvml import nvml_sources
 from thinwire.energy.rapl import rapl_sources
 from thinwire.energy.sampled import SampledMeter

@@ -11,8 +11,8 @@ import pytest
 
 from thinwire.cli.research import topology
 from thinwire.errors import InputError
-from thinwire.gossip import TOPOLOGIES, mixing_matrix, push_matrix, spectral_gap
-from thinwire.gossip.graphs import matrices_of
+from thinwire.gossip import mixing_matrix, spectral_gap
+from thinwire.gossip.graphs import TOPOLOGIES, matrices_of, push_matrix
 
 
 @pytest.mark.parametrize("name", TOPOLOGIES)

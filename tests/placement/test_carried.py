@@ -5,7 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from thinwire.placement import Greedy, Random, carry_out, evaluate, load_scenario
+from thinwire.placement import carry_out, evaluate, load_scenario
+from thinwire.placement.solvers import Greedy, Random
 from thinwire.reproduce.ddto import random_scenario
 
 

@@ -6,16 +6,9 @@ import numpy as np
 import pytest
 
 from thinwire.errors import InputError
-from thinwire.placement import (
-    Everywhere,
-    Exhaustive,
-    Greedy,
-    MixedInteger,
-    Priced,
-    Problem,
-    Random,
-    evaluate,
-)
+from thinwire.placement import Exhaustive, Priced, Problem, evaluate
+from thinwire.placement.bounds import MixedInteger
+from thinwire.placement.solvers import Everywhere, Greedy, Random
 from thinwire.reproduce.ddto import random_scenario
 
 

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from thinwire.errors import InputError
-from thinwire.planner import MODELS, find_model
+from thinwire.planner.workload import MODELS, find_model
 
 TORCHVISION = [name for name, m in MODELS.items() if m.source.startswith("torchvision")]
 

@@ -9,7 +9,8 @@ import pytest
 from thinwire._base.flat import Layer
 from thinwire.cluster import Cluster, Node, Site
 from thinwire.errors import InputError
-from thinwire.planner import Workload, plan_report, plan_table
+from thinwire.planner import Workload, plan_report
+from thinwire.planner.render import plan_table
 from thinwire.planner.result import Objective
 from thinwire.planner.simulate import Scene, simulate
 from thinwire.planner.timed import Load

@@ -15,7 +15,8 @@ from thinwire._base.passes import (
 )
 from thinwire.cluster import Cluster, Node
 from thinwire.errors import InputError
-from thinwire.planner import METHODS, Prediction, Settings, make_workload, predict, quick_cluster
+from thinwire.planner import Settings, make_workload, predict, quick_cluster
+from thinwire.planner.predict import METHODS, Prediction
 
 
 def by_name(job, cluster, **settings) -> dict[str, Prediction]:

@@ -8,15 +8,8 @@ import pytest
 from rich.console import Console
 
 from thinwire.cluster import load_cluster
-from thinwire.planner import (
-    make_workload,
-    plan,
-    plan_report,
-    plan_table,
-    quick_cluster,
-    scale,
-    scale_table,
-)
+from thinwire.planner import make_workload, plan, plan_report, quick_cluster, scale, scale_table
+from thinwire.planner.render import plan_table
 
 
 def text_of(renderable, width: int = 80) -> str:

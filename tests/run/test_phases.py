@@ -10,7 +10,7 @@ import torch
 from thinwire.cluster import load_cluster
 from thinwire.collectives import barrier
 from thinwire.methods import build_method
-from thinwire.report import Step
+from thinwire.report.record import Step
 from thinwire.report.writer import RunWriter, Totals
 from thinwire.run.experiment import Job, Programs, run_virtual
 from thinwire.run.settings import TrainSettings

@@ -13,7 +13,8 @@ from thinwire.report import read_record
 from thinwire.run._tasks import pilot
 from thinwire.run._tasks.pilot import Piloting, _shortened, train_pilot
 from thinwire.run.settings import MethodSpec
-from thinwire.tasks import TASKS, Split
+from thinwire.tasks import Split
+from thinwire.tasks.table import TASKS
 from thinwire.testing.toys import Moons
 
 MOONS = "thinwire.testing.toys:Moons"

@@ -6,10 +6,11 @@ import math
 import random
 
 import pytest
+from schedule_formulas import next_budgets
 
 from thinwire.errors import InputError
 from thinwire.models import published_table
-from thinwire.schedule import kept_of, layer_ratios, load_of, next_budgets
+from thinwire.schedule import kept_of, layer_ratios, load_of
 
 WORKERS, LATENCY, BETA = 16, 1e-4, 4e-9
 
@@ -73,11 +74,6 @@ def test_a_longer_budget_never_means_fewer_entries():
     budgets = [1e-3 * i for i in range(60)]
     ratios = layer_ratios([10**6] * 60, budgets, gather, select, 1000)
     assert list(ratios) == sorted(ratios, reverse=True)
-
-
-def test_the_last_gradient_has_nothing_to_hide_behind():
-    assert next_budgets([1.0, 3.0]) == (2.0, 0.0)
-    assert next_budgets([]) == ()
 
 
 @pytest.mark.parametrize(

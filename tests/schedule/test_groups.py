@@ -6,6 +6,7 @@ import random
 from itertools import combinations, pairwise
 
 import pytest
+from schedule_formulas import finish, sparse_finish
 
 from thinwire.errors import InputError
 from thinwire.models import published_table
@@ -14,13 +15,11 @@ from thinwire.schedule import (
     DDP_LIMIT,
     Cost,
     buckets,
-    finish,
     load_of,
     merged,
     optimal,
     per_tensor,
     sizes,
-    sparse_finish,
     sparse_merged,
     tapered,
     whole,
@@ -147,7 +146,6 @@ def test_a_tensor_without_bytes_still_leaves_with_somebody():
 def test_no_tensors_make_no_messages():
     assert whole([]) == per_tensor([]) == merged([], [], [], 1.0, 1.0) == ()
     assert optimal([], [], [], Cost()) == ()
-    assert finish((), [], [], Cost()) == 0.0
 
 
 def test_sparse_merging_folds_where_the_start_up_saved_is_more_than_the_delay():
@@ -184,7 +182,7 @@ def test_selecting_delays_the_gradients_behind_it():
         (lambda: merged([0], [1.0], [1], 0.0, float("nan")), "per_byte = nan"),
         (lambda: optimal([1, 0], [2.0, 1.0], [1, 1], Cost()), "1.0 after 2.0"),
         (lambda: optimal([0], [], [1], Cost()), "ready has 0"),
-        (lambda: finish(((0,), (1,)), [1.0], [1], Cost()), "groups hold 2"),
+        (lambda: sizes(((0,), (1,)), [1]), "groups hold 2"),
         (
             lambda: sparse_merged([0], [1.0], [1], 0.0, float, float),
             "density = 0.0",

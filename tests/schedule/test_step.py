@@ -6,17 +6,16 @@ import random
 from itertools import pairwise
 
 import pytest
+from schedule_formulas import finish, sparse_finish
 
 from thinwire.errors import InputError
 from thinwire.models import published_table
 from thinwire.schedule import (
     Cost,
     Load,
-    Message,
     Plan,
     behind_barrier,
     buckets,
-    finish,
     fused,
     load_of,
     merged,
@@ -25,10 +24,10 @@ from thinwire.schedule import (
     per_tensor,
     prioritised,
     simulate,
-    sparse_finish,
     sparsified,
     whole,
 )
+from thinwire.schedule.plan import Message
 
 
 def random_load(seed: int, length: int = 12) -> Load:

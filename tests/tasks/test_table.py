@@ -5,7 +5,8 @@ from pathlib import Path
 import pytest
 
 from thinwire.errors import InputError
-from thinwire.tasks import TASKS, AbstractClassification, Digits, load_task
+from thinwire.tasks import AbstractClassification, Digits, load_task
+from thinwire.tasks.table import TASKS
 
 
 def test_names_agree_with_the_table():

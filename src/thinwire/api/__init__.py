@@ -4,7 +4,7 @@ The other modules here do the work of the other verbs, one family each. `cli` ca
 """
 
 from thinwire.api.plan import plan
-from thinwire.api.results import Figure, PlanResult, RunResult
+from thinwire.api.results import RunResult
 from thinwire.api.verbs import compare, simulate
 
-__all__ = ["Figure", "PlanResult", "RunResult", "compare", "plan", "simulate"]
+__all__ = ["RunResult", "compare", "plan", "simulate"]

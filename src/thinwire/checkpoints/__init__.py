@@ -3,7 +3,7 @@
 `Store.save` and `Store.load` are the pair for everything that has a state: `tw.save` and `tw.load`
 in somebody's own loop use them, and so can a run of thinwire's own::
 
-    store = Store(folder, ranks_of(comm))
+    store = Store(folder, ranks)
     found = store.load()  # the same on all ranks; None at the first start
     if found is not None:
         model.load_state_dict(found.alike["model"])
@@ -17,19 +17,10 @@ of `found.parts` those of this one.
 """
 
 from thinwire.checkpoints._copy import refuse_unsavable
-from thinwire.checkpoints._files import read_file, save_model
+from thinwire.checkpoints._files import save_model
 from thinwire.checkpoints._find import Found
 from thinwire.checkpoints._merge import merged
-from thinwire.checkpoints._ranks import Ranks, ranks_of
+from thinwire.checkpoints._ranks import Ranks
 from thinwire.checkpoints.store import Store
 
-__all__ = [
-    "Found",
-    "Ranks",
-    "Store",
-    "merged",
-    "ranks_of",
-    "read_file",
-    "refuse_unsavable",
-    "save_model",
-]
+__all__ = ["Found", "Ranks", "Store", "merged", "refuse_unsavable", "save_model"]

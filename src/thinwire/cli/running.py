@@ -203,7 +203,7 @@ def run(
     With --method, a script needs no edit if it trains with Transformers' Trainer, Lightning,
     Accelerate or DistributedDataParallel. All arguments after the script are passed to it.
     """
-    if cluster:  # the same as `simulate`; the manual of 0.12.0 shows it, so it stays for a release
+    if cluster:  # the same as `simulate`; the manual of 0.11.0 shows it, so it stays for a release
         refuse_others(context, _SCRIPT_OPTIONS, "with --cluster, which runs a script")
         return simulate_script(what or [], cluster, workers, link_model, deadline, seed, out)
     if split and context.get_parameter_source("method") is ParameterSource.COMMANDLINE:

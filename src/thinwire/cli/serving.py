@@ -22,8 +22,6 @@ from thinwire.wire._invitations.address import DEFAULT_PORT, Address, parse_addr
 from thinwire.wire._invitations.invitation import Invitation, Kind, is_invitation
 from thinwire.wire.keys import TOKEN, TOKEN_FILE
 
-__all__ = ["add_to"]
-
 _DEVICES = "cpu, cuda, cuda:1, xpu or mps. A script may take 'all'. Default: the first accelerator."
 _FOR_TASKS = ("task", "data", "seed", "shards", "shard")
 _FOR_RUNS = ("address", "script", "yes", "name", "stay", "verbose")

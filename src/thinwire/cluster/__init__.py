@@ -3,7 +3,7 @@
 from thinwire.cluster._read import cluster_from_toml
 from thinwire.cluster._write import cluster_to_toml
 from thinwire.cluster.files import PRESETS, load_cluster
-from thinwire.cluster.links import LINKS, LinkPreset, link_latency, link_rate
+from thinwire.cluster.links import LINKS, link_latency, link_rate
 from thinwire.cluster.spec import Cluster, Link, Node, Site
 from thinwire.cluster.trace import Trace
 
@@ -12,7 +12,6 @@ __all__ = [
     "PRESETS",
     "Cluster",
     "Link",
-    "LinkPreset",
     "Node",
     "Site",
     "Trace",

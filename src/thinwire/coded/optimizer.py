@@ -121,8 +121,3 @@ class CodedSGD(torch.optim.SGD):
                 text = "this state has no momentum for the coded weights, so theirs starts at zero"
                 warnings.warn(text, stacklevel=2)
         super().load_state_dict(state_dict)
-
-    def clip_norm(self, max_norm: float) -> float:
-        """`torch.nn.utils.clip_grad_norm_` over all its parameters; returns the norm before."""
-        own = [p for group in self.param_groups for p in group["params"]]
-        return float(torch.nn.utils.clip_grad_norm_(own, max_norm))

@@ -40,21 +40,6 @@ from thinwire.wire.hosts import levels_of
 from thinwire.wire.packet import DTYPES, Packet
 from thinwire.wire.staging import on_accelerator, to_host
 
-__all__ = [
-    "ALL_GATHERS",
-    "ALL_REDUCES",
-    "RING_FROM",
-    "SEGMENTS_FROM",
-    "all_gather",
-    "all_reduce",
-    "barrier",
-    "broadcast",
-    "choose_all_reduce",
-    "gather",
-    "reduce",
-    "reduce_scatter",
-]
-
 RING_FROM = 64 * 1024
 """`auto` takes the ring from this many bytes per worker on."""
 

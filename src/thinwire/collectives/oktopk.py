@@ -36,8 +36,6 @@ from thinwire.collectives.sparse import (
 from thinwire.errors import NonFiniteError
 from thinwire.wire.base import Comm, Posted, Tag, Work
 
-__all__ = ["adjusted", "agree_regions", "even_regions", "oktopk_all_reduce"]
-
 _PLAIN = Plain()
 
 BALANCE_FROM = 2.0

@@ -24,22 +24,6 @@ from thinwire.wire.base import Comm, Tag, Work
 from thinwire.wire.packet import Packet
 from thinwire.wire.staging import on_accelerator
 
-__all__ = [
-    "Form",
-    "Plain",
-    "Sparse",
-    "all_gather_sparse",
-    "gather_sets",
-    "gtopk_all_reduce",
-    "gtopk_all_reduce_conserving",
-    "index_dtype",
-    "keep_largest",
-    "merge",
-    "split_top",
-    "sum_sparse",
-    "top",
-]
-
 NOT_FINITE = (
     "a sum of sparse values is NaN or infinite: the values sent were too large; lower the "
     "learning rate or clip the gradient"

@@ -1,15 +1,6 @@
 """What a machine draws, and the clock that saves energy."""
 
 from thinwire.energy.here import meter_here
-from thinwire.energy.meter import Energy, Meter, Unmeasurable, measured
-from thinwire.energy.replayed import Recording, ReplayedMeter
+from thinwire.energy.meter import Energy, Meter, measured
 
-__all__ = [
-    "Energy",
-    "Meter",
-    "Recording",
-    "ReplayedMeter",
-    "Unmeasurable",
-    "measured",
-    "meter_here",
-]
+__all__ = ["Energy", "Meter", "measured", "meter_here"]

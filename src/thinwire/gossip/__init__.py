@@ -1,6 +1,5 @@
 """Who talks to whom without a server: graphs, mixing matrices, and pairs chosen by bandwidth."""
 
-from thinwire.gossip.graphs import TOPOLOGIES, graphs_of, mixing_matrix, push_matrix, spectral_gap
-from thinwire.gossip.peers import Coordinator
+from thinwire.gossip.graphs import mixing_matrix, spectral_gap
 
-__all__ = ["TOPOLOGIES", "Coordinator", "graphs_of", "mixing_matrix", "push_matrix", "spectral_gap"]
+__all__ = ["mixing_matrix", "spectral_gap"]

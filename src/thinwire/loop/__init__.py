@@ -5,12 +5,11 @@ from thinwire.loop.checkpoint import load, load_state_dict, save, state_dict
 from thinwire.loop.ddp import ddp_hook
 from thinwire.loop.gradients import exchange, stats, weigh
 from thinwire.loop.pacing import rounds
-from thinwire.loop.public import Distributed, digests, distribute, finish, log, rank, size
+from thinwire.loop.public import digests, distribute, finish, log, rank, size
 from thinwire.loop.sharding import shard
 from thinwire.loop.totals import evaluate, total
 
 __all__ = [
-    "Distributed",
     "ddp_hook",
     "digests",
     "distribute",

@@ -1,8 +1,8 @@
 """Models as layer tables: parameters, operations, kept bytes, order of the gradients."""
 
-from thinwire.models.describe import count_model, describe
-from thinwire.models.published import PUBLISHED, Totals, published_table
-from thinwire.models.table import LayerRow, ModelTable, TensorRow, load_table
+from thinwire.models.describe import describe
+from thinwire.models.published import PUBLISHED, published_table
+from thinwire.models.table import LayerRow, ModelTable, TensorRow
 from thinwire.models.times import LayerTimes, NodeTimes, TimedTensor, load_layer_times
 
 __all__ = [
@@ -13,10 +13,7 @@ __all__ = [
     "NodeTimes",
     "TensorRow",
     "TimedTensor",
-    "Totals",
-    "count_model",
     "describe",
     "load_layer_times",
-    "load_table",
     "published_table",
 ]

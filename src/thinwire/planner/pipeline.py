@@ -12,17 +12,6 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-__all__ = [
-    "ACCUMULATE",
-    "Costs",
-    "Hop",
-    "Machine",
-    "Part",
-    "Pipeline",
-    "best_pipeline",
-    "checkpointed",
-]
-
 ACCUMULATE = 16
 """Batches of a step, where nobody has said how many there are."""
 

@@ -6,9 +6,8 @@ that exchanges every n-th step shows the n-th part of its exchange.
 
 from __future__ import annotations
 
-import bisect
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
@@ -16,10 +15,9 @@ from thinwire._base import passes
 from thinwire.cluster import Cluster
 from thinwire.errors import InputError
 from thinwire.models.table import check_count
-from thinwire.planner.machines import PAYLOAD, WORTH
+from thinwire.planner.machines import PAYLOAD
 from thinwire.planner.rounds import (
     Cost,
-    Round,
     Wire,
     all_gather,
     gtopk_tree,
@@ -356,70 +354,3 @@ def split(each: int, times: Sequence[float], rule: str) -> list[int]:
         for i in able[: abs(missing)]:
             shares[i] += one
     return shares
-
-
-def choose(predictions: tuple[Prediction, ...]) -> Prediction:
-    """The first row within `WORTH` of the most samples per second. `plan` also weighs the loss."""
-    best = max(p.samples_per_second for p in predictions)
-    return next(p for p in predictions if p.samples_per_second * WORTH >= best)
-
-
-def nodes_where_gtopk_wins(
-    num_params: int, density: float, latency: float, rate: float, max_nodes: int = 4096
-) -> int | None:
-    """Fewest workers whose gtopk exchange is shorter than topk's; None up to `max_nodes`.
-
-    Only the wire counts: `latency` in seconds one way, `rate` in bytes per second. gtopk grows with
-    ceil(log2 P), so just above a power of two topk may win again.
-
-    >>> nodes_where_gtopk_wins(25_000_000, 0.001, latency=0.0, rate=125e6)
-    8
-    """
-    if not rate > 0 or not latency >= 0:
-        raise InputError(f"rate = {rate!r}, latency = {latency!r}; allowed: above 0, and 0 or more")
-    nbytes, sizes = 8 * num_kept(density, num_params), range(2, max_nodes + 1)
-
-    def seconds(rounds: list[Round]) -> float:
-        return sum((latency + each.nbytes / rate) * each.repeat for each in rounds)
-
-    wins = (n for n in sizes if seconds(gtopk_tree(n, nbytes)) < seconds(all_gather(n, nbytes)))
-    return next(wins, None)
-
-
-def batch_where_dense_pays(
-    workload: Workload, cluster: Cluster, speedup: float = 1.0, max_batch: int = 1 << 20
-) -> int | None:
-    """Smallest batch per worker with which DDP is `speedup` times as fast as one machine.
-
-    A measured step time grows in proportion to the batch. None if `max_batch` is not enough.
-    """
-
-    def pays(batch: int) -> bool:
-        times = tuple(t * batch / workload.batch for t in workload.step_times)
-        job = replace(workload, batch=batch, step_times=times)
-        return predict(job, cluster)[1].speedup_alone >= speedup
-
-    return _least(pays, max_batch)
-
-
-def accumulation_where_dense_pays(
-    workload: Workload,
-    cluster: Cluster,
-    speedup: float = 1.0,
-    settings: Settings | None = None,
-    max_accumulate: int = 1 << 16,
-) -> int | None:
-    """Fewest accumulated batches with which DDP is `speedup` times as fast as one machine.
-
-    Of `settings`, the `batch` rule counts. None if `max_accumulate` is not enough.
-    """
-
-    def pays(count: int) -> bool:
-        given = replace(settings or Settings(), accumulate=max(2, count))
-        return predict(workload, cluster, given)[min(2, count)].speedup_alone >= speedup
-
-    return _least(pays, max_accumulate)
-
-
-def _least(pays: Callable[[int], bool], most: int) -> int | None:
-    return 1 + bisect.bisect_left(range(1, most), True, key=pays) if pays(most) else None

@@ -34,7 +34,6 @@ from thinwire.planner.workload import Workload, compute_times, memory_time
 if TYPE_CHECKING:
     from thinwire.cluster import Cluster
 
-__all__ = ["SCALED_METHODS", "Scaled", "scale"]
 
 NS = 1_000_000_000
 

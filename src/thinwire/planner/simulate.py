@@ -32,7 +32,6 @@ from thinwire.worker.plan import sites_of
 if TYPE_CHECKING:
     from thinwire.cluster import Cluster, Node
 
-__all__ = ["Scene", "simulate", "simulate_until", "trace"]
 
 _AVERAGED = 8
 """Steps that are averaged where chance has a part in them; of all methods, which then meet the same

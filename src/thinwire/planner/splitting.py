@@ -18,8 +18,6 @@ from thinwire.planner.pipeline import Costs, Hop, Machine, Part, Pipeline, best_
 from thinwire.planner.workload import OPTIMIZERS, Workload, compute_times
 from thinwire.units import format_size, format_time
 
-__all__ = ["SplitAdvice", "SplitRank", "advise_split"]
-
 _MAX_RANKS = 16
 _IN_BLOCK = re.compile(r"(.*?)\.(\d+)(?:\.|$)")
 

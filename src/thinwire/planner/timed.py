@@ -17,8 +17,6 @@ from thinwire.planner.workload import Extra
 from thinwire.wire.base import Comm, Work
 from thinwire.worker import Batch, Plan, step_work
 
-__all__ = ["Load", "Pace", "TimedBody", "load_of_table", "measured_paces", "paces_of", "with_extra"]
-
 FORWARD = 1 / 3
 """The forward pass's share of a step whose parts nobody has measured."""
 
@@ -241,12 +239,12 @@ class TimedBody:
             self._comm.spend(step_work(self.params))
 
     def apply_late(self, direction: torch.Tensor, wait: Callable[[int], None]) -> None:
-        """See `thinwire.worker.Layered`."""
+        """See `Layered`."""
         self.wait_applied()
         self._wait, self._left = wait, dict.fromkeys(range(len(self.layers)))
 
     def wait_applied(self) -> None:
-        """See `thinwire.worker.Layered`."""
+        """See `Layered`."""
         while self._left:
             self._catch_up(next(iter(self._left)))
 

@@ -15,18 +15,16 @@ from thinwire.schedule.costs import (
     torus,
     tree,
 )
-from thinwire.schedule.density import kept_of, layer_ratios, next_budgets
+from thinwire.schedule.density import kept_of, layer_ratios
 from thinwire.schedule.groups import (
     DDP_FIRST,
     DDP_LIMIT,
     Groups,
     buckets,
-    finish,
     merged,
     optimal,
     per_tensor,
     sizes,
-    sparse_finish,
     sparse_merged,
     tapered,
     whole,
@@ -35,9 +33,7 @@ from thinwire.schedule.plan import (
     BYTEPS_PARTITION,
     BYTESCHEDULER_CREDIT,
     BYTESCHEDULER_PARTITION,
-    P3_SLICE,
     Load,
-    Message,
     Plan,
     behind_barrier,
     fused,
@@ -46,7 +42,7 @@ from thinwire.schedule.plan import (
     prioritised,
     sparsified,
 )
-from thinwire.schedule.step import Interval, Timeline, simulate
+from thinwire.schedule.step import simulate
 
 __all__ = [
     "BYTEPS_PARTITION",
@@ -54,20 +50,15 @@ __all__ = [
     "BYTESCHEDULER_PARTITION",
     "DDP_FIRST",
     "DDP_LIMIT",
-    "P3_SLICE",
     "Cost",
     "Groups",
-    "Interval",
     "Load",
-    "Message",
     "Plan",
-    "Timeline",
     "behind_barrier",
     "buckets",
     "chart",
     "colocated_servers",
     "double_binary_tree",
-    "finish",
     "fit_cost",
     "fused",
     "halving_doubling",
@@ -76,7 +67,6 @@ __all__ = [
     "layer_ratios",
     "load_of",
     "merged",
-    "next_budgets",
     "optimal",
     "partitioned",
     "per_tensor",
@@ -87,7 +77,6 @@ __all__ = [
     "separate_servers",
     "simulate",
     "sizes",
-    "sparse_finish",
     "sparse_merged",
     "sparsified",
     "tapered",

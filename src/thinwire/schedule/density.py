@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from itertools import pairwise
 
 from thinwire.errors import InputError
 
@@ -24,7 +23,7 @@ def layer_ratios(
 
     Args:
         numel: elements of each tensor, >= 1.
-        budget: seconds that its exchange may take, e.g. `next_budgets`.
+        budget: seconds that its exchange may take, such as the time until the next gradient.
         gather_seconds: seconds of exchanging numel / ratio entries from each worker, by numel and
             ratio; it must not rise with the ratio above 1. At ratio 1 it may be that of a dense
             exchange.
@@ -48,19 +47,6 @@ def layer_ratios(
         _ratio(elements, left, gather_seconds, select_seconds, limit)
         for elements, left in zip(numel, budget, strict=True)
     )
-
-
-def next_budgets(ready: Sequence[float]) -> tuple[float, ...]:
-    """Seconds between the completion of each gradient and of the next, by position in backward
-    order; 0 for the last, behind which nothing hides.
-
-    Args:
-        ready: seconds from the beginning of backward, never falling.
-
-    >>> next_budgets([1.0, 1.5, 4.0])
-    (0.5, 2.5, 0.0)
-    """
-    return (*(after - before for before, after in pairwise(ready)), 0.0)[: len(ready)]
 
 
 def kept_of(numel: int, ratio: float) -> int:

@@ -193,29 +193,6 @@ def optimal(
     return _cut(order, ends[::-1])
 
 
-def finish(
-    groups: Groups,
-    ready: Sequence[float],
-    nbytes: Sequence[int],
-    cost: Callable[[int], float],
-) -> float:
-    """Seconds from the beginning of backward until the last message has ended.
-
-    Args:
-        groups: as one of this module's functions made it.
-        ready: by position, as given to that function.
-        nbytes: likewise.
-        cost: seconds of a message of so many bytes.
-
-    >>> finish(((1,), (0,)), [1.0, 2.0], [10, 10], lambda n: 0.2 * n)
-    5.0
-    """
-    end = 0.0
-    for first, last in _spans(groups, len(ready)):
-        end = max(end, ready[last - 1]) + cost(sum(nbytes[first:last]))
-    return end
-
-
 def sizes(groups: Groups, nbytes: Sequence[int]) -> tuple[int, ...]:
     """Bytes of each message; `nbytes` by position.
 
@@ -274,31 +251,6 @@ def sparse_merged(
             ends.append(j + 1)
             free, clock, held, backward = start + gather(kept), selected, 0, 0.0
     return _cut(order, ends)
-
-
-def sparse_finish(
-    groups: Groups,
-    ready: Sequence[float],
-    numel: Sequence[int],
-    density: float,
-    select: Callable[[int], float],
-    gather: Callable[[int], float],
-) -> tuple[float, float]:
-    """When the last entries are chosen, and when the last gather has ended, from the beginning of
-    backward; the arguments as in `sparse_merged`, by position.
-
-    >>> cheap, one = (lambda n: 0.5), (lambda k: 2.0)
-    >>> sparse_finish(((1,), (0,)), [1.0, 2.0], [10, 10], 0.1, cheap, one)
-    (3.0, 5.5)
-    """
-    _check_density(density)
-    clock = end = before = 0.0
-    for first, last in _spans(groups, len(ready)):
-        held = sum(numel[first:last])
-        clock += ready[last - 1] - before + select(held)
-        before = ready[last - 1]
-        end = max(end, clock) + gather(_kept(density, held))
-    return clock, end
 
 
 def _kept(density: float, numel: int) -> int:

@@ -16,9 +16,6 @@ from typing import Protocol
 from thinwire.errors import InputError
 from thinwire.schedule.groups import Groups, sizes
 
-P3_SLICE = 4 * 50_000
-"""Bytes of a slice in P3: 50,000 parameters."""
-
 BYTESCHEDULER_PARTITION, BYTESCHEDULER_CREDIT = 4 * 1_000_000, 4 * 4_000_000
 """Bytes of a partition, and in flight, that ByteScheduler takes by default."""
 
@@ -204,8 +201,8 @@ def prioritised(
     """Parts of tensors, those of the layers nearest to the input first; each layer of the next
     forward pass begins when its own have arrived.
 
-    P3 with `partition = credit = P3_SLICE`, one slice under way at a time; ByteScheduler with the
-    defaults.
+    P3 with `partition = credit = 200_000`, one slice of 50,000 parameters under way at a time;
+    ByteScheduler with the defaults.
 
     Args:
         load: of the step.

@@ -22,8 +22,6 @@ from thinwire.wire._invitations.invited import GREETING, Inviter, Purpose, Wrong
 from thinwire.wire.handshake import answer_proof, exchange_proofs, new_nonce
 from thinwire.wire.keys import Keys, pinning_tls
 
-__all__ = ["accept", "dial"]
-
 _TLS_HELLO = b"\x16"
 """The first byte that a caller with TLS sends."""
 

@@ -12,8 +12,6 @@ from thinwire.extras import needs
 from thinwire.wire.rendezvous import place_from_environment
 from thinwire.wire.virtual.remote import session
 
-__all__ = ["split_pretrained"]
-
 
 def split_pretrained(
     name: str | os.PathLike[str],

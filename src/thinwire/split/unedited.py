@@ -20,8 +20,6 @@ from thinwire.split._miniature import is_out_of_memory
 from thinwire.split.pretrained import check_arguments, split_pretrained
 from thinwire.wire._place import hide_place
 
-__all__ = ["check_settings", "end_splits", "impose_split", "save_splits", "suggest_split"]
-
 _DEFAULTS = {
     name: parameter.default
     for name, parameter in inspect.signature(split_pretrained).parameters.items()

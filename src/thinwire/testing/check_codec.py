@@ -23,8 +23,6 @@ from thinwire.seeds import generator_for
 from thinwire.testing.findings import Finding, finding
 from thinwire.wire.packet import Packet
 
-__all__ = ["CHECKS", "check_codec", "load_codec"]
-
 SIZES = (1, 2, 7, 64, 1000, 5003)
 
 

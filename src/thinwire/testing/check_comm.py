@@ -16,8 +16,6 @@ import torch
 from thinwire.errors import DeadlineError, InputError, WaitInBackwardError
 from thinwire.wire import ANY, Comm, Packet, Work
 
-__all__ = ["CHECKS", "all_checks", "check_comm"]
-
 Run = Callable[[Callable[[Comm], Any], int], list[Any]]
 
 

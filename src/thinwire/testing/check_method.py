@@ -33,8 +33,6 @@ from thinwire.wire.virtual import World
 from thinwire.worker import Optimizer, Plan, Replica, Server, Worker
 from thinwire.worker.batches import SampleStream, split_batch
 
-__all__ = ["CHECKS", "Finding", "check_method"]
-
 SIZES = (1, 2, 3, 4, 5)
 STEPS = 8
 _MOONS = Moons()  # one for all runs, so that it makes its data and counts its operations once

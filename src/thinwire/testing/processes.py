@@ -33,8 +33,6 @@ from thinwire._base.system.signals import accept_interrupts
 from thinwire.errors import InputError
 from thinwire.wire.store import host_store
 
-__all__ = ["Ended", "run_processes"]
-
 
 @dataclass(frozen=True)
 class Ended:

@@ -4,37 +4,17 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from thinwire.wire.base import ANY, Arrival, Comm, Losses, Posted, Tag, Task, Work
-    from thinwire.wire.faults import Crash, Delay, Drop, Fault, FaultPlan, Partition
-    from thinwire.wire.meter import Meter, PeerMeter
-    from thinwire.wire.packet import Packet, header_nbytes
+    from thinwire.wire.base import ANY, Arrival, Comm, Tag, Work
+    from thinwire.wire.faults import Crash, FaultPlan
+    from thinwire.wire.packet import Packet
 
-__all__ = [
-    "ANY",
-    "Arrival",
-    "Comm",
-    "Crash",
-    "Delay",
-    "Drop",
-    "Fault",
-    "FaultPlan",
-    "Losses",
-    "Meter",
-    "Packet",
-    "Partition",
-    "PeerMeter",
-    "Posted",
-    "Tag",
-    "Task",
-    "Work",
-    "header_nbytes",
-]
+__all__ = ["ANY", "Arrival", "Comm", "Crash", "FaultPlan", "Packet", "Tag", "Work"]
 
 
 def __getattr__(name: str) -> Any:
     # Loaded at first use: a launcher needs the keys and the handshake, but not torch.
     if name in __all__:
-        for home in ("base", "faults", "meter", "packet"):
+        for home in ("base", "faults", "packet"):
             if name in (names := vars(importlib.import_module(f"thinwire.wire.{home}"))):
                 globals()[name] = names[name]
                 return names[name]

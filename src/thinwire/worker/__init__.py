@@ -4,22 +4,19 @@ from thinwire.worker.plan import Batch, Optimizer, Plan
 from thinwire.worker.replica import Learner, Replica
 from thinwire.worker.server import Server
 from thinwire.worker.stepping import step_work
-from thinwire.worker.trainee import OverRanks, Received, Trainee
-from thinwire.worker.worker import Body, Group, Layered, Worker
+from thinwire.worker.trainee import Received
+from thinwire.worker.worker import Body, Group, Worker
 
 __all__ = [
     "Batch",
     "Body",
     "Group",
-    "Layered",
     "Learner",
     "Optimizer",
-    "OverRanks",
     "Plan",
     "Received",
     "Replica",
     "Server",
-    "Trainee",
     "Worker",
     "step_work",
 ]

@@ -19,8 +19,6 @@ from thinwire.errors import InputError
 from thinwire.seeds import seed_for
 from thinwire.worker.batches import SampleStream
 
-__all__ = ["OwnSamples", "Samples", "divide", "parts_of", "read_parts"]
-
 _RULES = (
     "valid: dirichlet:ALPHA (a mixture of classes each; the smaller ALPHA, the less even), "
     "classes:COUNT (that many classes each), iid, or a JSON file with a list of sample numbers "

@@ -64,8 +64,6 @@ from thinwire.wire.packet import DTYPES
 from thinwire.wire.sockets import SocketComm, connect
 from thinwire.worker import Plan, Replica, Worker
 
-__all__ = ["Running", "run_here", "start_processes"]
-
 _TORCHRUN = """# torchrun, which shares this store: its own would listen on all addresses
 import sys
 from torch.distributed.run import main

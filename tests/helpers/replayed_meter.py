@@ -1,4 +1,4 @@
-"""A recorded stream of readings in place of a sensor: for tests, and to look at a run again."""
+"""A recorded stream of readings in place of a sensor."""
 
 from __future__ import annotations
 
