@@ -28,7 +28,9 @@ from thinwire.compress import (
     threshold,
     topk,
 )
+from thinwire.compress.feedback import Feedback
 from thinwire.compress.indices import encode_indices
+from thinwire.compress.sampled import SampledThreshold
 from thinwire.errors import InputError, NonFiniteError
 from thinwire.seeds import generator_for
 from thinwire.wire import Packet
@@ -301,7 +303,7 @@ BAD_SETTINGS = [
     (lambda: threshold(math.nan), "magnitude = nan"),
     (lambda: threshold(math.inf), "magnitude = inf"),
     (lambda: sampled_threshold(0.1, sample=0), "sample = 0"),
-    (lambda: compress.SampledThreshold(density=0.1, tolerance=2), "tolerance = 2"),
+    (lambda: SampledThreshold(density=0.1, tolerance=2), "tolerance = 2"),
     (lambda: qsgd(bits=3), "bits = 3; valid: 2, 4, 8"),
     (lambda: qsgd(bucket=0), "bucket = 0"),
     (lambda: randk(0.1, seed=-1), "seed = -1"),
@@ -354,7 +356,7 @@ def test_a_codec_of_ten_lines_can_be_used_wherever_ours_can(codec):
     packet = travelled(codec.encode(x, state))
     decoded = codec.decode(packet)
     assert torch.equal(decoded[decoded != 0], x[decoded != 0])
-    if isinstance(codec, compress.Feedback):
+    if isinstance(codec, Feedback):
         assert torch.equal(decoded + state.memory, x)
 
 
@@ -372,7 +374,7 @@ def test_the_page_names_every_codec_and_no_other():
         for name in compress.__all__
         if inspect.isfunction(value := getattr(compress, name))
         and isinstance(value.__annotations__.get("return"), str)
-        and isinstance(kind := getattr(compress, value.__annotations__["return"], None), type)
+        and isinstance(kind := value.__globals__.get(value.__annotations__["return"]), type)
         and issubclass(kind, Codec)
     }
     assert named == functions

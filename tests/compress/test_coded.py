@@ -8,7 +8,8 @@ import torch
 from thinwire import collectives as co
 from thinwire._base.passes import coded_size
 from thinwire.cluster import Cluster, Node
-from thinwire.collectives import Plain, Sparse, costs, traffic
+from thinwire.collectives import Sparse, costs, traffic
+from thinwire.collectives.sparse import Plain, merge
 from thinwire.compress import coded, encode_indices, select_top
 from thinwire.compress.coded import Coded
 from thinwire.compress.cost import code_work
@@ -68,7 +69,7 @@ def test_merging_with_a_packet_is_merge_to_the_bit(monkeypatch, native, dtype):
 
         read, merged = alone(program)
         assert same(read, b)
-        assert same(merged, co.merge(a, b))
+        assert same(merged, merge(a, b))
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 5, 8])
@@ -90,7 +91,7 @@ def test_the_tree_gives_the_same_bits_with_coded_indices(size):
 def test_what_is_sent_is_what_the_code_and_the_values_occupy():
     k, numel = 500, 300_000
     sets = [random_set(k, numel, rank) for rank in range(2)]
-    merged = co.top(co.merge(*sets), k)
+    merged = co.top(merge(*sets), k)
     two = world(2)
     two.run(lambda c: co.gtopk_all_reduce(c, sets[c.rank], k, form=Coded()) and None)
     expected = [

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 
-from thinwire.compress import SampledThreshold, num_kept, sampled_threshold, select_top
+from thinwire.compress import num_kept, sampled_threshold, select_top
 from thinwire.compress.draws import stratified
-from thinwire.compress.sampled import MIN_SAMPLE, select_sampled
+from thinwire.compress.sampled import MIN_SAMPLE, SampledThreshold, select_sampled
 from thinwire.seeds import generator_for
 
 NUMEL = 60_000

@@ -35,8 +35,6 @@ from thinwire.compress._signs import SIGN_BYTES, TINY
 from thinwire.compress.changes import MOST_TERMS
 from thinwire.compress.few_bits import BLOCK
 
-__all__ = ["code_e3m0", "code_signs", "merge", "pack_signs", "threshold", "unpack_signs"]
-
 _FLOAT32, _BFLOAT16 = 0, 1
 
 _CHUNK = 4 * BLOCK

@@ -13,9 +13,6 @@ import numpy as np
 
 from thinwire.compress._lanes import LANES, add_lanes, fma, lowest_bit, prefetch
 
-__all__ = ["accumulate", "add_sum", "difference", "from_e3m0", "from_two_bits", "largest",
-           "nesterov", "to_e3m0", "to_two_bits"]  # fmt: skip
-
 _MAGNITUDE = np.int32(0x7FFFFFFF)
 """All bits of a float32 but its sign. As integers, magnitudes are in the same order, NaN last."""
 

@@ -23,8 +23,6 @@ from thinwire.errors import InputError
 from thinwire.wire.base import Comm
 from thinwire.wire.packet import Packet
 
-__all__ = ["Coded", "Packing", "check_packing", "form_for", "is_coded", "prepare_coding"]
-
 Packing: TypeAlias = Literal["auto", "coded", "plain"]
 
 

@@ -26,8 +26,6 @@ from thinwire.compress.threshold import at_least
 from thinwire.compress.topk import BLOCK, select_top
 from thinwire.errors import InputError, NonFiniteError
 
-__all__ = ["COMPILED_FROM", "accumulate_above", "accumulate_and_select", "prepare"]
-
 SAFE = 2.0**102
 """A quarter of the distance between the largest float32 and the one below: adding as much to a
 finite float32 never gives infinity, also when a limit computed from it was rounded up."""

@@ -21,8 +21,6 @@ from torch.nn import functional
 from thinwire._base.torch_internals import any_autocast
 from thinwire.seeds import generator_for
 
-__all__ = ["decode_hidden", "encode_hidden", "without_autocast"]
-
 _BLOCK = 64
 _HUGE = 8.0
 """A row of more than this many times the median norm travels apart."""

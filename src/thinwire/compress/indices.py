@@ -27,8 +27,6 @@ from thinwire.collectives.sparse import index_dtype
 from thinwire.compress._native import kernels
 from thinwire.errors import InputError
 
-__all__ = ["BLOCK", "MAX_NUMEL", "decode_indices", "encode_indices"]
-
 BLOCK = 128
 """Gaps that share a parameter in scheme 2."""
 

@@ -29,17 +29,6 @@ from thinwire.errors import InputError, NonFiniteError
 from thinwire.seeds import generator_for
 from thinwire.wire.staging import on_accelerator, to_host
 
-__all__ = [
-    "MatrixPart",
-    "first_right",
-    "left",
-    "matrix_parts",
-    "orthogonalise",
-    "orthogonalise_each",
-    "product",
-    "right",
-]
-
 MIN_RATIO = 2
 """How many times smaller the two factors must be than their matrix to be worth sending instead."""
 

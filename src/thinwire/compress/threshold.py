@@ -16,8 +16,6 @@ from thinwire.compress.values import finite_flat
 from thinwire.errors import InputError
 from thinwire.wire.packet import Packet
 
-__all__ = ["Threshold", "at_least", "threshold"]
-
 SMALLEST, LARGEST = torch.finfo(torch.float32).tiny, torch.finfo(torch.float32).max
 
 

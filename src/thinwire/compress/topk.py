@@ -15,8 +15,6 @@ from thinwire.compress.entries import entries_packet
 from thinwire.errors import InputError, NonFiniteError
 from thinwire.wire.packet import Packet
 
-__all__ = ["SAMPLE", "SAMPLE_FROM", "STRIDE", "TopK", "num_kept", "select_top", "topk"]
-
 SAMPLE_FROM = 1 << 13
 """Elements from which on the threshold is first estimated from a sample."""
 

@@ -1,4 +1,4 @@
-"""A sum over the workers of vectors that stay coded on their way: in 4 bits, or as sparse signs.
+"""A sum over the workers of vectors that stay coded on their way.
 
 Two workers or hosts swap their vectors. Of more, each owns a part, adds it up, and codes that sum
 again, so that a worker's bytes don't grow with their number. A host with several workers does the
@@ -7,27 +7,17 @@ same with theirs first. What such a second coding leaves out is added to the nex
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Protocol, TypeAlias, TypeVar
 
 import torch
 
-from thinwire.compress.cost import dequantise_work, quantise_work
-from thinwire.compress.few_bits import BLOCK, from_e3m0, to_e3m0
 from thinwire.wire.base import Comm
 from thinwire.wire.hosts import levels_of
 from thinwire.wire.packet import Packet
 
 Coded = TypeVar("Coded")
 Buffers: TypeAlias = tuple[torch.Tensor, ...]
-
-
-class Codes(NamedTuple):
-    """A vector in 4 bits, as `to_e3m0` gives it."""
-
-    codes: torch.Tensor
-    scales: torch.Tensor
 
 
 class Form(Protocol[Coded]):
@@ -113,46 +103,3 @@ def _buffers_from(comm: Comm, rank: int, tag: str) -> Buffers:
     packet = comm.wait(rank, tag).packet
     assert packet is not None
     return packet.buffers
-
-
-class FourBits:
-    """The form of one vector with so many values. `errors` keeps what its sums leave out."""
-
-    def __init__(self, count: int, errors: dict[str, torch.Tensor]):
-        self._count = count
-        self._errors = errors
-
-    def pack(self, comm: Comm, x: Codes) -> Buffers:
-        return tuple(x)
-
-    def unpack(self, comm: Comm, buffers: Buffers) -> Codes:
-        return Codes(*buffers)
-
-    def _blocks(self, num_parts: int) -> list[int]:
-        num_blocks = -(-self._count // BLOCK)
-        return [num_blocks * part // num_parts for part in range(num_parts + 1)]
-
-    def cut(self, x: Codes, num_parts: int) -> list[Codes]:
-        """Parts of whole blocks are cut from the codes, and joined again, without decoding them."""
-        return [
-            Codes(x.codes[start * BLOCK // 2 : stop * BLOCK // 2], x.scales[start:stop])
-            for start, stop in itertools.pairwise(self._blocks(num_parts))
-        ]
-
-    def join(self, parts: Sequence[Codes]) -> list[Codes]:
-        return [Codes(*map(torch.cat, zip(*parts, strict=True)))]
-
-    def add_up(self, comm: Comm, terms: Sequence[Codes], part: int, num_parts: int) -> Codes:
-        start, stop = self._blocks(num_parts)[part : part + 2]
-        count = min(stop * BLOCK, self._count) - start * BLOCK
-        name = "host" if num_parts == 1 else "part"
-        if name not in self._errors:
-            self._errors[name] = terms[0].scales.new_zeros(count)
-        total = self._errors[name]
-        for term in terms:
-            total.add_(from_e3m0(*term, count))
-        rounded = Codes(*to_e3m0(total))
-        total.sub_(from_e3m0(*rounded, count))
-        comm.spend(dequantise_work(count * (len(terms) + 1)))
-        comm.spend(quantise_work(count))
-        return rounded

@@ -34,8 +34,6 @@ from thinwire.methods.serving import (
 )
 from thinwire.worker import Worker
 
-__all__ = ["ADSP", "RateSearch", "implicit_momentum", "reward"]
-
 _CYCLES = _STEPS = 4  # the default check period: so many cycles of so many steps of the slowest
 _EPOCH = 20  # check periods from one search to the next
 _JUMP = 1.3  # a loss so much higher than in the period before starts a search

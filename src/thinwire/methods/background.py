@@ -11,7 +11,6 @@ from thinwire._base.flat import pieces
 from thinwire.collectives import all_gather_buffers, all_reduce, reduce
 from thinwire.compress.cost import dequantise_work, quantise_work
 from thinwire.compress.few_bits import BLOCK, from_e3m0, to_e3m0
-from thinwire.methods._coded_sums import Codes, FourBits, coded_sum
 from thinwire.wire.base import Comm
 from thinwire.wire.hosts import levels_of, ranks_by_host
 from thinwire.wire.packet import Packet
@@ -85,26 +84,6 @@ def sum_in_4_bits(comm: Comm, x: torch.Tensor) -> None:
     read = _sum_reader(sums, swaps, x)
     for piece in pieces(x):
         x[piece] = read(piece)
-
-
-def sum_of_codes(
-    comm: Comm, own: Codes, count: int, errors: dict[str, torch.Tensor]
-) -> list[Codes]:
-    """Sum a vector of `count` values that each worker has coded in host memory. Blocks.
-
-    Two workers or hosts swap their vectors. More of them round the sum again, as a host with
-    several workers rounds its own.
-
-    Args:
-        comm: this worker's endpoint.
-        own: its vector.
-        count: the number of values.
-        errors: keeps what those roundings have left out, which the next sum then gets.
-
-    Returns:
-        The terms of the sum, equal on all workers.
-    """
-    return coded_sum(comm, FourBits(count, errors), own)
 
 
 def _start_sum(

@@ -26,8 +26,6 @@ from thinwire.wire.packet import Packet
 from thinwire.wire.staging import HostCopy
 from thinwire.worker import Batch, Worker
 
-__all__ = ["ByteScheduler", "Queue"]
-
 Part: TypeAlias = tuple[int, int]
 """A tensor, and which of its parts. The smaller, the more urgent."""
 

@@ -17,8 +17,6 @@ from thinwire.methods.base import Method, Paper, Traits, lockstep_traits
 from thinwire.wire.packet import Packet
 from thinwire.worker import Worker
 
-__all__ = ["QSGD"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class QSGD(Method):

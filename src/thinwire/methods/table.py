@@ -61,8 +61,6 @@ from thinwire.methods.streaming import StreamingDiLoCo
 from thinwire.methods.topk import TopK
 from thinwire.methods.wfbp import WFBP
 
-__all__ = ["METHODS", "build_method", "convert_settings", "load_method"]
-
 T = TypeVar("T")
 
 METHODS: dict[str, type[Method]] = {
