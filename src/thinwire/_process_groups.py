@@ -24,7 +24,6 @@ from thinwire.errors import InputError, ThinwireError
 if TYPE_CHECKING:
     from thinwire.wire.rendezvous import Meeting
 
-__all__ = ["watch_process_groups"]
 
 HOOKS = {
     "torch.distributed.rendezvous": ("_create_c10d_store", "hostname port rank world_size timeout"),
