@@ -41,8 +41,6 @@ from thinwire.loop.public import rank, size
 from thinwire.seeds import seed_for
 from thinwire.tasks.fingerprint import data_difference, data_fingerprint, sample_digest
 
-__all__ = ["ShardedLoader", "shard"]
-
 T = TypeVar("T", covariant=True)
 
 _CHECKED = 16

@@ -29,8 +29,6 @@ from thinwire.loop.shared._own_loop import shared_model
 from thinwire.seeds import seed_for
 from thinwire.tasks.fingerprint import data_fingerprint
 
-__all__ = ["evaluate", "total"]
-
 Measure: TypeAlias = Callable[..., Any]
 
 
