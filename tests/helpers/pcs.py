@@ -17,8 +17,8 @@ from thinwire.hosts._ranks import ranks
 from thinwire.hosts._ranks import watch
 from thinwire.hosts import first
 from thinwire.hosts._ranks.tunnel import loopback_address
-from thinwire.serve.address import Address
-from thinwire.serve.listener import Listener
+from thinwire.wire._invitations.address import Address
+from thinwire.wire._invitations.listener import Listener
 
 def echoing_store():
     store = Listener(Address(loopback_address(), 0), "")

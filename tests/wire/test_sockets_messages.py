@@ -7,6 +7,7 @@ from collections import deque
 
 import pytest
 import torch
+from message_faults import Delay, Drop
 
 from thinwire.errors import (
     DeadlineError,
@@ -19,7 +20,7 @@ from thinwire.errors import (
 )
 from thinwire.testing.check_comm import all_checks, check_comm
 from thinwire.testing.processes import run_processes
-from thinwire.wire import ANY, Delay, Drop, FaultPlan, Packet, Work
+from thinwire.wire import ANY, FaultPlan, Packet, Work
 from thinwire.wire.sockets import connect
 
 pytestmark = pytest.mark.distributed

@@ -15,8 +15,6 @@ from thinwire._base.system.kind import system_name
 from thinwire.errors import InputError
 from thinwire.wire._place import is_encrypted
 
-__all__ = ["BACKEND", "WIRE", "Choice", "Offer", "choose", "device_without_backend", "own_offer"]
-
 WIRE = "thinwire"
 """The name of thinwire's own backend."""
 

@@ -26,8 +26,6 @@ from thinwire._base.phases import Phases, within
 from thinwire.wire.meter import Meter
 from thinwire.wire.packet import Packet
 
-__all__ = ["ANY", "Arrival", "Comm", "Losses", "Move", "Posted", "Tag", "Task", "Work"]
-
 ANY = -1
 """As the source of a wait: whoever comes first."""
 

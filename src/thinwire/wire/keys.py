@@ -20,8 +20,6 @@ from thinwire._base.system.files import private_file
 from thinwire._base.tls import TlsContext
 from thinwire.errors import InputError
 
-__all__ = ["Keys", "keys_from_environment", "new_keys", "new_token", "read_keys"]
-
 TOKEN, TOKEN_FILE = "THINWIRE_TOKEN", "THINWIRE_TOKEN_FILE"
 
 _SHORTEST_TOKEN = 16

@@ -32,8 +32,6 @@ import torch
 from thinwire.errors import InputError
 from thinwire.wire.staging import on_accelerator, to_host
 
-__all__ = ["DTYPES", "KINDS", "SMALL_HEAD", "Packet", "header_nbytes"]
-
 MAGIC = b"tw"
 VERSION = 1
 _HEAD = struct.Struct("<2sBBIiB3x")

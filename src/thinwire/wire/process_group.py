@@ -53,16 +53,6 @@ from thinwire.wire.backend_choice import (
 from thinwire.wire.rendezvous import Meeting, Share, confer, meet_in
 from thinwire.wire.store import await_store
 
-__all__ = [
-    "Agreement",
-    "agree",
-    "catch_up",
-    "failed_calls",
-    "gloo_address",
-    "reaching_store",
-]
-
-
 GLOO, NCCL = "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"
 
 _REPLACEABLE = ("gloo", "nccl", "xccl", WIRE)

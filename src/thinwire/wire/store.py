@@ -17,19 +17,6 @@ from thinwire.wire._channel import outlasting_silence
 from thinwire.wire._place import Place, outlasting_downloads, torchrun_endpoint
 from thinwire.wire._warning import warn
 
-__all__ = [
-    "NO_WAY",
-    "await_store",
-    "host_store",
-    "invited_store",
-    "lasting_timeout",
-    "launchers_store",
-    "open_store",
-    "reachable_master",
-    "store_client",
-]
-
-
 _WARN_AFTER = 10.0
 _ADVISE_AFTER = 15.0
 _TIMEOUT = 60.0

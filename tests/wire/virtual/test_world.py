@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
+from message_faults import Delay, Drop, Partition
 
 from thinwire.cluster import Cluster, Node
 from thinwire.errors import (
@@ -15,7 +16,7 @@ from thinwire.errors import (
     WorkerFailedError,
 )
 from thinwire.testing.check_comm import check_comm
-from thinwire.wire import ANY, Comm, Crash, Delay, Drop, FaultPlan, Packet, Partition, Work
+from thinwire.wire import ANY, Comm, Crash, FaultPlan, Packet, Work
 from thinwire.wire.virtual import World
 
 RATE = 12.5e6

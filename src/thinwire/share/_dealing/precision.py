@@ -14,9 +14,6 @@ _BEARABLE = 0.03
 LEAST_BITS = 8
 """Fewer need `--bits`. They end beyond the seeds' spread in benchmarks/sharing/quantization.py."""
 
-CPU_CODING = 5e8
-CARD_CODING = 1e10
-"""Roughly the values that a core and a card encode or decode in a second."""
 
 CPU_COPYING = 2e9
 GPU_COPYING = 6e9

@@ -37,8 +37,6 @@ from thinwire.wire.virtual.compute import Job
 from thinwire.wire.virtual.endpoint import Waiter
 from thinwire.wire.virtual.world import LinkModel, VirtualComm, World
 
-__all__ = ["ClockServer", "Logged", "Peer"]
-
 _SLICE = 0.25
 _LAST_WORDS = 1.0
 _STARTING = 3

@@ -38,8 +38,6 @@ from thinwire.wire.virtual.compute import Processor
 from thinwire.wire.virtual.endpoint import Endpoint, Waiter
 from thinwire.wire.virtual.network import Deliver, FairNetwork, Message, Network, QueueNetwork
 
-__all__ = ["DETECTION", "LinkModel", "VirtualComm", "VirtualTask", "World"]
-
 LinkModel: TypeAlias = Literal["fair", "queue"]
 Program: TypeAlias = Callable[[Comm], Any]
 
