@@ -1,6 +1,5 @@
 """What `_base.system` promises, on whichever system runs this. `make test-windows` runs it too."""
 
-import hashlib
 import json
 import mmap
 import subprocess
@@ -130,13 +129,6 @@ def test_names_that_are_one_on_windows_or_macos_are_found():
 
 def test_ordinary_names_pass():
     assert names.unstorable(["a b/c.d.e", "a b/f", "console.py", "com10", "null", "书.txt"]) == {}
-
-
-def test_line_endings_change_no_digest_of_text(tmp_path, monkeypatch):
-    monkeypatch.setattr(names, "_PIECE", 3)  # a piece ends within a line's end
-    (tmp_path / "text").write_bytes(b"ab\r\nc\r\n\r")
-    assert names.text_digest(tmp_path / "text") == hashlib.sha256(b"ab\nc\n\r").hexdigest()
-    assert names.text_digest(b"\0\r\n") != names.text_digest(b"\0\n")
 
 
 def test_memory_is_known():

@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 import torch
 
-from thinwire.checkpoints import Found, Ranks, Store, read_file
-from thinwire.checkpoints._files import is_intact, write_file
+from thinwire.checkpoints import Found, Ranks, Store
+from thinwire.checkpoints._files import is_intact, read_file, write_file
 from thinwire.checkpoints._find import Candidate, own_file, parts_of
 from thinwire.errors import InputError
 

@@ -50,11 +50,10 @@ def test_each_link_says_where_its_numbers_come_from_and_what_is_not_known(name: 
     assert link.rate == link_rate(name)
     assert len(link.source) > 20
     # A number that was published names who did; the rest is a standard's.
-    published = "published" in (link.rate_is, link.latency_is)
+    published = link.rate_is == "published" or link.latency is not None
     assert published == ("Shi et al." in link.source)
     assert (link.rate_is == "nominal") == ("line rate" in link.source)
     if link.latency is None:
-        assert link.latency_is == "unknown"
         with pytest.raises(InputError, match=rf"latency of '{name}' is not known.*thinwire probe"):
             link_latency(name)
     else:

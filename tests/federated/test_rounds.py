@@ -16,17 +16,17 @@ from torch.nn.utils import parameters_to_vector
 from thinwire.errors import InputError, ThinwireError
 from thinwire.federated import (
     Client,
-    Message,
     Server,
     Settings,
     TensorWorkload,
-    alone,
     build_model,
     central,
     simulate,
 )
 from thinwire.federated.client import batches
 from thinwire.federated.machines import SITES
+from thinwire.federated.message import Message
+from thinwire.federated.simulation import alone
 from thinwire.methods.averaging import ServerOptimizer, UpdateCodec
 from thinwire.seeds import seed_for
 from thinwire.testing.processes import run_processes

@@ -27,7 +27,8 @@ PROGRAM = """
 import sys
 from pathlib import Path
 from thinwire.measure import compute
-from thinwire.run.probe import Files, Request, probe
+from thinwire.measure.probe import Files, probe
+from thinwire.measure.request import Request
 from thinwire.measure.links import WireLimits
 
 compute.measure_kernels = lambda *_: ()

@@ -7,9 +7,10 @@ from dataclasses import replace
 import pytest
 
 from thinwire.errors import InputError
-from thinwire.models import count_model, describe
+from thinwire.models import describe
+from thinwire.models.describe import count_model
 from thinwire.models.language import SHAPES
-from thinwire.planner import find_model
+from thinwire.planner.workload import find_model
 
 PARAMETERS = {
     "gpt2": 124_439_808,

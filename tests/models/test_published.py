@@ -8,7 +8,8 @@ import sys
 import pytest
 
 from thinwire.errors import InputError
-from thinwire.models import PUBLISHED, count_model, describe, published_table
+from thinwire.models import PUBLISHED, describe, published_table
+from thinwire.models.describe import count_model
 
 OWN = ("bert-base", "bert-large", "inception-v4", "lstm-ptb", "resnet20", "vgg16-cifar")
 QUICK = ("alexnet", "resnet20", "vgg16-cifar")
@@ -154,7 +155,8 @@ def test_names_are_found_whatever_their_capitals_and_underscores():
 
 def test_known_models_need_no_torch():
     code = (
-        "import sys; from thinwire.models import describe; from thinwire.planner import find_model;"
+        "import sys; from thinwire.models import describe;"
+        "from thinwire.planner.workload import find_model;"
         "describe('resnet50', batch=4); find_model('vgg16'); sys.exit('torch' in sys.modules)"
     )
     assert subprocess.run([sys.executable, "-c", code], timeout=60).returncode == 0

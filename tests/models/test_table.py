@@ -5,7 +5,7 @@ import json
 import pytest
 
 from thinwire.errors import InputError
-from thinwire.models import LayerRow, ModelTable, TensorRow, load_table
+from thinwire.models import LayerRow, ModelTable, TensorRow
 from thinwire.models.table import make_layers
 
 
@@ -42,14 +42,6 @@ def test_a_layer_is_complete_with_its_last_tensor():
 def test_toml_reads_back_equal():
     toy = table(notes=('a "quoted" note',), name="größe\x7f")
     assert ModelTable.from_toml(toy.to_toml()) == toy
-
-
-def test_a_file_reads_back_equal_and_a_missing_one_is_named(tmp_path):
-    file = tmp_path / "toy.toml"
-    file.write_text(table().to_toml())
-    assert load_table(file) == table()
-    with pytest.raises(InputError, match=r"absent\.toml: cannot be read"):
-        load_table(tmp_path / "absent.toml")
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from thinwire.reproduce import Line, Result
+from thinwire.reproduce import Result
+from thinwire.reproduce.line import Line
 
 
 @pytest.fixture

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from thinwire.bench import Card, Mode, Row
+from thinwire.bench import Card
 from thinwire.bench.card import list_name
+from thinwire.bench.measure import Row
+from thinwire.bench.mode import Mode
 from thinwire.errors import InputError
 from thinwire.reproduce.accelerators import AcceleratorsPaper
 

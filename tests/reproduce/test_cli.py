@@ -11,7 +11,8 @@ from typing import ClassVar
 import pytest
 
 from thinwire.report.screen import Screen
-from thinwire.reproduce import Line, Result
+from thinwire.reproduce import Result
+from thinwire.reproduce.line import Line
 
 cli = importlib.import_module("thinwire.cli.main")
 

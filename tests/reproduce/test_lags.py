@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import pytest
+from schedule_formulas import next_budgets, sparse_finish
 
 from thinwire.reproduce import lags, load_reproduction
 from thinwire.reproduce.lags import MODELS, WORKERS, Model
-from thinwire.schedule import Cost, kept_of, layer_ratios, next_budgets, ring, sparse_finish, whole
+from thinwire.schedule import Cost, kept_of, layer_ratios, ring, whole
 
 BY_NAME = {model.title: model for model in MODELS}
+
+GATHER_TEN, REDUCE_TEN = (1.4e-4, 2.0e-10), (9.0810e-4, 7.3957e-10)
+"""Start-up and seconds a byte on 10 GbE with 16 workers: of an all-gather by gathered bytes, of an
+all-reduce by a worker's bytes."""
 
 
 @pytest.mark.slow
@@ -61,8 +66,8 @@ def test_the_published_figures_follow_from_the_authors_own_formulas(model: Model
 @pytest.mark.parametrize("fast", [False, True], ids=["1 Gbit", "10 GbE"])
 def test_tensors_are_sent_whole_where_that_hides_and_only_there(model: Model, fast: bool):
     load, numel = lags._load(model)
-    startup, per_byte = lags.GATHER_TEN if fast else model.gather
-    ten = Cost(startup=lags.REDUCE_TEN[0], per_byte=lags.REDUCE_TEN[1])
+    startup, per_byte = GATHER_TEN if fast else model.gather
+    ten = Cost(startup=REDUCE_TEN[0], per_byte=REDUCE_TEN[1])
     reduce = ten if fast else ring(WORKERS, *lags.RING)
 
     def exchange(n: int, ratio: float) -> float:

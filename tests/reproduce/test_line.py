@@ -5,7 +5,8 @@ import json
 import pytest
 
 from thinwire.errors import InputError
-from thinwire.reproduce import Line, Result, resting_on
+from thinwire.reproduce import Result
+from thinwire.reproduce.line import Line, resting_on
 from thinwire.reproduce.render import evidence
 
 

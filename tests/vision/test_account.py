@@ -368,7 +368,7 @@ def test_a_small_table_takes_little_memory(make, tmp_path):
 
 
 def test_each_box_of_a_table_is_handled_a_few_times(make, monkeypatch):
-    from thinwire.vision import Box
+    from thinwire.vision.images import Box
 
     hashed = []
     monkeypatch.setattr(Box, "__hash__", lambda box: hashed.append(1) or hash(tuple(box)))

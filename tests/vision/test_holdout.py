@@ -10,9 +10,10 @@ from thinwire.errors import InputError
 from thinwire.report.scores import headline
 from thinwire.skin.folds import TEST, split_cases
 from thinwire.skin.intervals import for_small_counts
-from thinwire.vision import Box, ImageSet, Record, split_clients
+from thinwire.vision import ImageSet, split_clients
 from thinwire.vision.assessment import assess, parts_of, with_constant_from
 from thinwire.vision.holdout import compare_classes, hold_out
+from thinwire.vision.images import Box, Record
 from thinwire.vision.metrics import tally_boxes, tally_labels
 from thinwire.vision.splits import skews
 from thinwire.vision.summary import summarize

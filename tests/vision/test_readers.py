@@ -11,7 +11,9 @@ from PIL import Image, ImageOps
 
 from thinwire.cli.fed import data
 from thinwire.errors import InputError
-from thinwire.vision import IGNORE, image_size, load_image, load_mask
+from thinwire.vision import load_image, load_mask
+from thinwire.vision.decode import image_size
+from thinwire.vision.images import IGNORE
 
 SPOT = np.zeros((20, 40), np.uint8)
 SPOT[2:10, 4:20] = 1

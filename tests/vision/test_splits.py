@@ -9,7 +9,9 @@ import pytest
 import torch
 
 from thinwire.errors import InputError
-from thinwire.vision import Box, ImageSet, Mask, Record, class_counts, split_clients, train_test
+from thinwire.vision import ImageSet, split_clients
+from thinwire.vision.images import Box, Mask, Record
+from thinwire.vision.splits import class_counts, train_test
 from thinwire.worker.parts import divide, parts_of
 
 NAMES = tuple("abcd")

@@ -13,8 +13,9 @@ from simulated_accelerator import simulate_accelerator
 
 from thinwire.errors import InputError
 from thinwire.testing.processes import run_processes
-from thinwire.vision import Box, networks, read_images
+from thinwire.vision import networks, read_images
 from thinwire.vision.backbones import load_backbone, save_backbone
+from thinwire.vision.images import Box
 from thinwire.vision.task import Batch, ModelSettings, VisionTask
 
 pytestmark = pytest.mark.slow

@@ -22,13 +22,6 @@ from thinwire._base.system.signals import without_interrupts
 if TYPE_CHECKING:  # Windows has none
     from multiprocessing.context import ForkServerContext, SpawnContext
 
-__all__ = [
-    "end_with_parent",
-    "fork_context",
-    "load_compiler",
-    "start_server",
-    "without_main",
-]
 
 _FORKS = "forkserver" in multiprocessing.get_all_start_methods()
 

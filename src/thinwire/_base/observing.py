@@ -20,8 +20,6 @@ from typing import Any, ParamSpec, TypeVar
 from thinwire._base import log
 from thinwire._base.system.terminals import columns_of
 
-__all__ = ["LastingStream", "Observer", "explain", "is_verbose", "tell", "wrapped"]
-
 VERBOSE = "THINWIRE_VERBOSE"
 """`--verbose` sets this variable, which the ranks and their children inherit."""
 

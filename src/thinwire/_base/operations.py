@@ -24,9 +24,6 @@ from thinwire._base.torch_internals import (
     tree_map_only,
 )
 
-__all__ = ["FlopCount", "Inputs", "backward_shares", "layer_shares", "without_data"]
-
-
 _KINDS = {
     "convolution": "conv",
     "attention": "attention",

@@ -6,10 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-import msgspec
 import torch
 
-from thinwire.collectives.gathers import all_gather_buffers
 from thinwire.wire.base import Comm
 from thinwire.wire.packet import Packet
 
@@ -71,14 +69,3 @@ def _buffer(comm: Comm, src: int, tag: str) -> torch.Tensor:
 
 ALONE = Ranks(0, 1, lambda value, _: [value])
 """One process."""
-
-
-def ranks_of(comm: Comm) -> Ranks:
-    """All workers of a run, who talk over its wire."""
-
-    def share(value: Any, name: str) -> list[Any]:
-        data = torch.frombuffer(bytearray(msgspec.msgpack.encode(value)), dtype=torch.uint8)
-        found = all_gather_buffers(comm, (data,), "control", name)
-        return [msgspec.msgpack.decode(each[0].numpy().tobytes()) for each in found]
-
-    return Ranks(comm.rank, comm.size, share, comm)

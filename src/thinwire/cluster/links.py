@@ -38,11 +38,6 @@ class LinkPreset:
     rate_is: Literal["published", "nominal"]
     source: str
 
-    @property
-    def latency_is(self) -> Literal["published", "unknown"]:
-        """What is known of the latency."""
-        return "unknown" if self.latency is None else "published"
-
 
 _GTOPK = (
     "the cost model of Shi et al., A Distributed Synchronous SGD Algorithm with Global Top-k "

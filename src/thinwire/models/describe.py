@@ -14,7 +14,6 @@ if TYPE_CHECKING:
     import torch
     from torch import nn
 
-__all__ = ["count_model", "describe"]
 
 _BATCH = 32
 

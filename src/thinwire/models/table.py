@@ -11,12 +11,11 @@ import math
 import tomllib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any, TypeVar
 
 import msgspec
 
-from thinwire._base.files import quoted, read_text
+from thinwire._base.files import quoted
 from thinwire.errors import InputError
 
 T = TypeVar("T")
@@ -324,15 +323,6 @@ class ModelTable:
         layers = make_layers(map(msgspec.structs.astuple, read.layers), tensors)
         head = {key: getattr(read, key) for key in ("name", "batch", "sample", "source", "storage")}
         return cls(**head, notes=tuple(read.notes), layers=layers, tensors=tensors)
-
-
-def load_table(path: str | Path) -> ModelTable:
-    """A table from a file that `ModelTable.to_toml` has filled.
-
-    Raises:
-        InputError: no such file, or a mistake in it.
-    """
-    return ModelTable.from_toml(read_text(path), source=str(path))
 
 
 def check_count(key: str, value: Any, least: int = 1) -> None:

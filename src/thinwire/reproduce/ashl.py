@@ -24,8 +24,6 @@ from thinwire.run.settings import TrainSettings
 from thinwire.tasks import Task
 from thinwire.tasks.data import CIFAR10
 
-__all__ = ["LOSS", "MIXES", "SAMPLES", "ASHLPaper", "compare", "fine_share", "trial"]
-
 SAMPLES, LOSS = 2048, 0.3
 
 MIXES = {

@@ -20,8 +20,6 @@ from thinwire.reproduce.line import Line, Result, resting_on
 from thinwire.run.settings import TrainSettings
 from thinwire.tasks import Task
 
-__all__ = ["CONTENDERS", "SAMPLES", "ASTWPaper", "accuracy_of", "compare", "trial"]
-
 CLIENTS, SAMPLES, ROUNDS, _EVERY, _BATCH = 20, 12_800, 125, 8, 10
 
 CONTENDERS: Mapping[str, Method] = {

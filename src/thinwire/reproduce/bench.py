@@ -13,8 +13,6 @@ from thinwire.collectives.sparse import Sparse, index_dtype
 from thinwire.wire.base import Comm
 from thinwire.wire.virtual import World
 
-__all__ = ["Network", "dense_of_size", "sparse_of_size"]
-
 
 def dense_of_size(numel: int) -> torch.Tensor:
     """A vector of which only the size counts."""

@@ -46,10 +46,6 @@ SELECT = 2.18896957e-10
 RING = (0.436e-3, 1 / 9e-9)
 """Latency and bytes per second between two machines, 1 Gbit/s."""
 
-GATHER_TEN, REDUCE_TEN = (1.4e-4, 2.0e-10), (9.0810e-4, 7.3957e-10)
-"""Start-up and seconds a byte on 10 GbE with 16 workers: of an all-gather by gathered bytes, of an
-all-reduce by a worker's bytes."""
-
 
 @dataclass(frozen=True, kw_only=True)
 class Model:

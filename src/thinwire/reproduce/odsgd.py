@@ -22,8 +22,6 @@ from thinwire.reproduce.line import Line, Result, resting_on
 from thinwire.run.settings import TrainSettings
 from thinwire.tasks import Task
 
-__all__ = ["CONTENDERS", "SAMPLES", "ODSGDPaper", "compare", "trial"]
-
 WORKERS, SAMPLES, EPOCHS = 8, 12_800, 3
 
 CONTENDERS: Mapping[str, Method] = {

@@ -89,11 +89,6 @@ def class_weights(counts_C: Tensor, held_out_C: Tensor) -> Tensor:
     return (2 * counts_C / enough - 1).clamp(0, 1).square()
 
 
-def without_tiny(counts_C: Tensor, held_out_C: Tensor) -> Tensor:
-    """The counts of the classes whose `class_weights` are 1, and 0 for the others."""
-    return counts_C * (class_weights(counts_C, held_out_C) == 1)
-
-
 def solve(
     sums_at: Callable[[Tensor, Tensor], Tensor],
     spread_sums_P: Tensor,

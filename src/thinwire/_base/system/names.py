@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import re
 import unicodedata
@@ -14,7 +13,6 @@ from thinwire._base.system import kind
 _FORBIDDEN = re.compile(r'[<>:"\\|?*\x00-\x1f\ud800-\udfff]')
 _DEVICE = re.compile(r"(con|prn|aux|nul|conin\$|conout\$|(com|lpt)[1-9¹²³]) *(\..*)?", re.I | re.S)
 _LONGEST = 255
-_PIECE = 1 << 20
 
 _EXTENDED = "\\\\?\\"
 _LONGEST_PATH = 247
@@ -94,21 +92,6 @@ def comparable_path(path: str) -> str:
     return re.sub(r"^(\./)+", "", path)
 
 
-def text_digest(source: Path | bytes) -> str:
-    r"""The SHA-256 of a file or of its bytes, with "\r\n" taken for "\n" if it is text.
-
-    Text is what has no zero byte in its first MiB. Use this to compare what two users have, and an
-    exact digest to decide whether a file must be copied.
-
-    >>> text_digest(b"a\r\nb") == text_digest(b"a\nb")
-    True
-    """
-    if isinstance(source, bytes):
-        return _digest(source[at : at + _PIECE] for at in range(0, len(source), _PIECE))
-    with source.open("rb") as file:
-        return _digest(iter(lambda: file.read(_PIECE), b""))
-
-
 def text_size(path: Path) -> int:
     """The bytes of a file, with one for each line ending if it begins as text does."""
     with path.open("rb") as file:
@@ -116,15 +99,3 @@ def text_size(path: Path) -> int:
             return path.stat().st_size
         data = start + file.read()
     return len(data) - data.count(b"\r\n")
-
-
-def _digest(pieces: Iterable[bytes]) -> str:
-    digest, is_text, held = hashlib.sha256(), None, b""
-    for piece in pieces:
-        is_text = b"\0" not in piece if is_text is None else is_text
-        if is_text:
-            piece = (held + piece).replace(b"\r\n", b"\n")
-            piece, held = (piece[:-1], b"\r") if piece.endswith(b"\r") else (piece, b"")
-        digest.update(piece)
-    digest.update(held)
-    return digest.hexdigest()
