@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 from example_records import write_example_record
 
-from thinwire.report import End, Eval, Header, Record, Run, RunRecord
+from thinwire.report import End, Eval, Record, Run, RunRecord
+from thinwire.report.record import Header
 
 
 def _header(**changes: Any) -> Header:

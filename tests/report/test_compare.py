@@ -3,8 +3,8 @@ from __future__ import annotations
 import pytest
 
 from thinwire.errors import InputError
-from thinwire.report import Spread, compare, parse_target
-from thinwire.report.compare import tied
+from thinwire.report import compare, parse_target
+from thinwire.report.compare import Spread, tied
 
 
 def _spread(*values):

@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
-from thinwire.report import Step
 from thinwire.report.curves import AXES, METRICS, curve_of, run_points
+from thinwire.report.record import Step
 
 
 def _step(run, rank, step, sent, loss=1.0):

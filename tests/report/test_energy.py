@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import csv
 
-from thinwire.report import compare, remarks, report_html
+from thinwire.report import compare
 from thinwire.report.columns import COLUMNS, best_rows
+from thinwire.report.html import report_html
 from thinwire.report.summary import summary_csv
+from thinwire.report.verdict import remarks
 
 ENERGY = next(column for column in COLUMNS if column.key == "energy")
 

@@ -4,8 +4,8 @@ import re
 
 import pytest
 
-from thinwire.report import Span, Step
 from thinwire.report.gantt import first_steps, gantt
+from thinwire.report.record import Span, Step
 
 
 def _synchronous(run, rounds, compute=1.0, wait=2.0):

@@ -10,7 +10,9 @@ import pytest
 from example_records import EXAMPLE_METHODS, MadeUpMethod, write_example_record
 
 from thinwire.cluster import PRESETS, cluster_to_toml, load_cluster
-from thinwire.report import Span, compare, read_record, report_html
+from thinwire.report import compare, read_record
+from thinwire.report.html import report_html
+from thinwire.report.record import Span
 
 _VOID = {"meta", "link", "img", "input", "br", "hr"}
 

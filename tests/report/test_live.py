@@ -6,7 +6,8 @@ import pytest
 from example_records import EXAMPLE_METHODS, example_lines
 from rich.console import Console
 
-from thinwire.report import End, Eval, LiveView, Step
+from thinwire.report import End, Eval, LiveView
+from thinwire.report.record import Step
 
 
 class Clock:

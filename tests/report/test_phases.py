@@ -8,8 +8,9 @@ from example_records import write_example_record
 from rich.console import Console
 
 from thinwire._base.phases import PHASES
-from thinwire.report import Recorder, compare, read_record, render, report_html
+from thinwire.report import Recorder, compare, read_record, render
 from thinwire.report.columns import phases_table
+from thinwire.report.html import report_html
 
 SLOW = {"compute": 1.0, "wait": 3.0}
 FAST = {"compute": 2.0, "select": 1.0, "wait": 1.0}

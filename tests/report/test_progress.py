@@ -5,7 +5,8 @@ import io
 import pytest
 from rich.console import Console
 
-from thinwire.report import End, Eval, RunView, Step
+from thinwire.report import End, Eval, RunView
+from thinwire.report.record import Step
 
 
 class Clock:

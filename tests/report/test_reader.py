@@ -6,7 +6,8 @@ import math
 import pytest
 
 from thinwire.errors import InputError
-from thinwire.report import SCHEMA, End, Eval, Follower, Note, Recorder, Step, read_record
+from thinwire.report import End, Eval, Follower, Note, Recorder, read_record
+from thinwire.report.record import SCHEMA, Step
 
 
 @pytest.fixture

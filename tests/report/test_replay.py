@@ -3,8 +3,10 @@ from __future__ import annotations
 import json
 import re
 
-from thinwire.report import Span, compare, report_html
+from thinwire.report import compare
 from thinwire.report.activity import activity_lines
+from thinwire.report.html import report_html
+from thinwire.report.record import Span
 
 SPANS = [
     (0, what, int(start * 1e9), int(end * 1e9), -1, 0)

@@ -5,8 +5,8 @@ import io
 import pytest
 from rich.console import Console
 
-from thinwire.report import compare, comparison_table, read_record
-from thinwire.report.columns import COLUMNS, best_rows, columns_of
+from thinwire.report import compare, read_record
+from thinwire.report.columns import COLUMNS, best_rows, columns_of, comparison_table
 
 
 def _shown(comparison, width, encoding="utf-8", **options):

@@ -5,7 +5,9 @@ import math
 import pytest
 
 from thinwire.errors import InputError
-from thinwire.report import Step, compare, parse_target, report_html, verdict
+from thinwire.report import compare, parse_target, verdict
+from thinwire.report.html import report_html
+from thinwire.report.record import Step
 
 FALLING = [4 - i / 10 for i in range(30)]
 

@@ -6,8 +6,9 @@ import json
 
 import pytest
 
-from thinwire.report import Span, read_record, write_trace
-from thinwire.report.timeline import trace_events
+from thinwire.report import read_record
+from thinwire.report.record import Span
+from thinwire.report.timeline import trace_events, write_trace
 
 
 @pytest.fixture

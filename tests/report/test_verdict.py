@@ -5,8 +5,10 @@ import re
 
 import pytest
 
-from thinwire.report import Note, compare, remarks, report_html, verdict
+from thinwire.report import Note, compare, verdict
 from thinwire.report.columns import COLUMNS, best_rows
+from thinwire.report.html import report_html
+from thinwire.report.verdict import remarks
 
 
 @pytest.fixture
