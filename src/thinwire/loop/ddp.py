@@ -50,8 +50,6 @@ from thinwire.methods._fitting import Facts, fitted, fitted_line
 from thinwire.runtime.frozen import note_origin
 from thinwire.units import format_size
 
-__all__ = ["DDPHook", "HookSettings", "close_hooks", "ddp_hook", "open_hook"]
-
 _OPTIONS = inspect.signature(distribute).parameters
 
 _MANY_FROZEN = 32 << 20

@@ -47,19 +47,6 @@ from thinwire.methods.table import python_arguments, resolve_alias, split_as_typ
 from thinwire.wire.rendezvous import place_from_environment
 from thinwire.wire.virtual.remote import session
 
-__all__ = [
-    "Distributed",
-    "begin_loops",
-    "choose_method",
-    "digests",
-    "distribute",
-    "end_loops",
-    "finish",
-    "log",
-    "rank",
-    "size",
-]
-
 M = TypeVar("M", bound=nn.Module)
 O = TypeVar("O", bound=torch.optim.Optimizer | Sequence[torch.optim.Optimizer])  # noqa: E741
 
