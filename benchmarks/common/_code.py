@@ -10,8 +10,6 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASE = "3a3648e3"
-"""The commit of 0.10.0."""
 
 
 def measured_code(root: Path = ROOT) -> dict[str, str]:
@@ -31,15 +29,6 @@ def measured_code(root: Path = ROOT) -> dict[str, str]:
         "commit": f"{commit}-dirty" if is_dirty else commit,
         "code": hashlib.sha256(sources).hexdigest()[:12],
     }
-
-
-def released_source(folder: Path) -> Path:
-    """The src/ of `RELEASE`, which is unpacked into `folder` once."""
-    if not (folder / "src").exists():
-        archive = subprocess.check_output(["git", "archive", RELEASE, "src"], cwd=ROOT)
-        subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
-        compileall.compile_dir(folder / "src", quiet=2)
-    return folder / "src"
 
 
 def compile_kernels(source: Path) -> None:

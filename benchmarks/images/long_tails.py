@@ -3,9 +3,7 @@
     python benchmarks/images/long_tails.py CIFAR10 WORK
     python benchmarks/images/long_tails.py CIFAR10 WORK --sets ISIC_2017 --apps skin
 
-CIFAR10 is as for `thinwire run --task cifar10`, and WORK gets the images and models. For the
-balanced rule without its limit and without shrunken class means, put thinwire 0.5.0 on PYTHONPATH.
-Version 0.6.0 has one limit and one calibration for all classes.
+CIFAR10 is as for `thinwire run --task cifar10`, and WORK gets the images and models.
 
 `make bench` leaves this script out: it needs arguments.
 """

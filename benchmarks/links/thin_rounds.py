@@ -1,11 +1,10 @@
-"""`thinwire run` on very slow links, beside release 0.10.0, whose rounds were always dense.
+"""`thinwire run` on very slow links, with its default rounds of signs and with dense rounds.
 
     python benchmarks/links/thin_rounds.py --text TEXT           about a quarter of an hour
-    python benchmarks/links/thin_rounds.py                       only prints the table
+    python benchmarks/links/thin_rounds.py                       only prints the stored runs
 
 An unedited script trains a small transformer from scratch on real processes. Runs in --out are not
-repeated. choosing/auto.md has the method and the results. It needs Linux, iproute2, root or user
-namespaces, and a checkout with its history.
+repeated. choosing/auto.md has the method. It needs Linux, iproute2, and root or user namespaces.
 
 `make bench` leaves this script out: it needs arguments.
 """
@@ -27,7 +26,7 @@ import numpy as np
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from common._code import ROOT, compile_kernels, measured_code, released_source
+from common._code import ROOT, compile_kernels, measured_code
 from common._hosts import await_end, await_idle_cores, invitation_in
 from common._stored_rows import Row, StoredRows
 from common._tables import markdown
@@ -35,7 +34,8 @@ from common.netns import Lab, isolate, why_not
 
 RESULTS = ROOT / "benchmarks/results/thin_rounds.jsonl"
 SCRIPT = Path(__file__).resolve().with_name("_thin_script.py")
-WAYS = {"before": "0.10.0", "today": "today"}
+WAYS = {"signs": (), "dense": ("--method", "continuous:signs=false")}
+"""The options of `thinwire run` for each kind of round."""
 STEPS, BATCH, STEP_SECONDS = 300, 8, 0.1
 SEEDS = (1, 2)
 LENGTHS = (0.4, 0.6, 0.8, 1.0)
@@ -77,8 +77,9 @@ def train_alone(setting: Setting, seed: int, length: float, home: Path) -> Row:
     return _losses(home, _script(setting, seed, home, **sizes))
 
 
-def train_on_hosts(setting: Setting, seed: int, source: Path, home: Path) -> Row:
-    """Under `thinwire run` with its defaults, from the package in `source`."""
+def train_on_hosts(setting: Setting, seed: int, way: str, home: Path) -> Row:
+    """Under `thinwire run`, with the options of one of `WAYS`."""
+    source = ROOT / "src"
     env = os.environ | {"PYTHONPATH": str(source), "THINWIRE_VERBOSE": "1"}
     compile_kernels(source)
     await_idle_cores()
@@ -89,7 +90,7 @@ def train_on_hosts(setting: Setting, seed: int, source: Path, home: Path) -> Row
     with lab, log.open("w") as output:
         hosts: list[subprocess.Popen[bytes]] = []
         for host in range(setting.hosts):
-            words = ["run", "--hosts", str(setting.hosts), "--no-send", *script]
+            words = ["run", "--hosts", str(setting.hosts), "--no-send", *WAYS[way], *script]
             if host:
                 words = ["join", "--yes", invitation_in(log, hosts[0]), *script]
             stream = subprocess.DEVNULL if host else output
@@ -125,7 +126,7 @@ def row_of(setting: Setting, way: str, get: Callable[..., Row]) -> dict[str, str
         }
         for name, figure in figures.items():
             cells.setdefault(name, []).append(figure)
-    names = {"setting": setting.title, "release": WAYS[way]}
+    names = {"setting": setting.title, "rounds": way}
     return names | {name: ", ".join(figures) for name, figures in cells.items()}
 
 
@@ -153,16 +154,14 @@ def main() -> None:
             shutil.copy(options.text, home / "text.txt")
             if way == "alone":
                 return train_alone(setting, seed, length, home)
-            if way == "today":
-                return measured_code() | train_on_hosts(setting, seed, ROOT / "src", home)
-            return train_on_hosts(setting, seed, released_source(Path(folder)), home)
+            return measured_code() | train_on_hosts(setting, seed, way, home)
 
         def get(setting: Setting, seed: int, way: str, length: float = 1.0) -> Row:
             key = setting._asdict() | {"seed": seed, "way": way, "length": length, "steps": STEPS}
             return rows.get(key, lambda: make(setting, seed, way, length))
 
         for setting in SETTINGS:
-            for seed in SEEDS:  # the releases take turns, since the cores drift
+            for seed in SEEDS:  # the ways take turns, since the cores drift
                 for way in WAYS:
                     get(setting, seed, way)
         print(markdown([row_of(setting, way, get) for setting in SETTINGS for way in WAYS]))

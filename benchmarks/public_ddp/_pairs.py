@@ -92,10 +92,5 @@ def _row(comparison: Comparison) -> dict[str, str]:
 
 
 def table(comparisons: Sequence[Comparison]) -> str:
-    """A row for each program, and the commits of thinwire's runs."""
-    text = markdown([_row(comparison) for comparison in comparisons])
-    results = [result for comparison in comparisons for result in comparison.results.values()]
-    if not results:
-        return text
-    commits = " or ".join(dict.fromkeys(result["commit"] for result in results))
-    return f"{text}\n\nthinwire ran at commit {commits}."
+    """A row for each program."""
+    return markdown([_row(comparison) for comparison in comparisons])

@@ -98,9 +98,8 @@ def table(programs: Mapping[str, Rounds]) -> str:
     counts = " or ".join(map(str, sorted({len(rounds) for rounds in measured.values()})))
     times = "once" if counts == "1" else f"{counts} times"
     results = [result for rounds in measured.values() for result in rounds]
-    commits = " or ".join(dict.fromkeys(result["commit"] for result in results))
     machines = " or ".join(dict.fromkeys(result["machine"] for result in results))
-    notes.append(f"Each was timed {times}, at commit {commits}, on {machines}.")
+    notes.append(f"Each was timed {times}, on {machines}.")
     rows = [_row(name, rounds) for name, rounds in measured.items()]
     return f"{markdown(rows)}\n\n{' '.join(notes)}"
 

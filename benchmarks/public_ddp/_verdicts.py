@@ -121,25 +121,8 @@ def table(outcomes: Sequence[Outcome], missing: Sequence[Case]) -> str:
         return not_run.strip()
     num_right = sum(verdict_of(outcome) == RIGHT for outcome in outcomes)
     num_by_speed = sum(_share(outcome.result) >= BY_SPEED for outcome in outcomes)
-    commits = " or ".join(dict.fromkeys(outcome.result["commit"] for outcome in outcomes))
     return (
         f"{markdown([_row(outcome) for outcome in outcomes])}\n\n"
         f"Right: {num_right} of {len(outcomes)}. In {num_by_speed}, the fast rank got at least "
-        f"{100 * BY_SPEED:.0f} % of the samples. thinwire ran at commit {commits}.{not_run}"
+        f"{100 * BY_SPEED:.0f} % of the samples.{not_run}"
     )
-
-
-def earlier_failures(outcomes: Sequence[Outcome]) -> str:
-    """A list of the wrong ones among runs that a later run has followed."""
-    items = []
-    for outcome in outcomes:
-        verdict = verdict_of(outcome)
-        if verdict.startswith("wrong"):
-            title = outcome.case.program.title
-            metric = _figure(outcome.result, "metric") or "no metric"
-            items.append(
-                f"* {title} had {metric} at commit {outcome.result['commit']}, and was {verdict}."
-            )
-    if not items:
-        return ""
-    return "These runs with older code are stored too:\n\n" + "\n".join(items)

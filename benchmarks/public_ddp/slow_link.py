@@ -42,7 +42,7 @@ from public_ddp._programs import EPOCHS
 from public_ddp._resumed_runs import DELAY, LINK, STOP_AFTER, Training, measure
 from public_ddp._runs import prepared
 from public_ddp._table import SIDES, filled
-from public_ddp._verdicts import SEEDS, Outcome, earlier_failures, table
+from public_ddp._verdicts import SEEDS, Outcome, table
 
 PAGE = ROOT / "benchmarks/public_ddp/slow_link.md"
 STORED = ROOT / "benchmarks/results/slow_link.jsonl"
@@ -134,15 +134,13 @@ def _outcomes(store: StoredRows, training: Training) -> Iterator[Outcome]:
 
 def stored_table(store: StoredRows, names: list[str], is_mixed: bool) -> str:
     latest = []
-    earlier = []
     missing = []
     for training in _trainings(names, ["thinwire"], is_mixed):
         outcomes = list(_outcomes(store, training))
         if not outcomes:
             missing.append(training.case)
         latest += outcomes[-1:]
-        earlier += outcomes[:-1]
-    return "\n\n".join(filter(None, [table(latest, missing), earlier_failures(earlier)]))
+    return table(latest, missing)
 
 
 def stored_pairs(store: StoredRows, name: str) -> _pairs.Comparison:

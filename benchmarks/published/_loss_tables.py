@@ -90,9 +90,8 @@ def _details(search: Search, simulated: dict[Cell, Arrival], real: dict[Cell, Ar
         cells = [cell for cell in real if cell[:2] == place]
         if cells:
             target = search.target(cells[0]).loss
-            commits = ", ".join(sorted({real[cell].result["commit"] for cell in cells}))
             parts.append(f"### {', '.join(place)}")
-            parts.append(f"The target is a loss of {target:.3f}. The code is that of {commits}.")
+            parts.append(f"The target is a loss of {target:.3f}.")
             parts.append(markdown([_row(real[cell], simulated[cell]) for cell in cells]))
     return "\n\n".join(parts) or "No real run is stored."
 

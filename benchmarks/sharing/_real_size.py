@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import importlib.util
 import math
 import os
 import sys
@@ -43,9 +42,6 @@ def begin() -> None:
     simulate_card().queue.guards_copies = False
     take_costs()
     if SCALE == 1 or "thinwire.share" not in sys.modules:
-        return
-    if importlib.util.find_spec("thinwire.share._stream"):  # 0.6.0, for its time in Python alone
-        importlib.import_module("thinwire.share._stream")._BUCKET //= SCALE
         return
     _shrink_buckets()
     _pad_frames()

@@ -195,9 +195,8 @@ class Table:
         if self.is_a_set and (missing := self.missing()):
             notes.append(f"Not timed yet: {', '.join(missing)}.")
         counts = " or ".join(map(str, sorted({len(rounds) for _, rounds in measured})))
-        commits = {rounds[0]["code"]: rounds[0]["commit"] for _, rounds in measured}
         times = "once" if counts == "1" else f"{counts} times"
-        notes.append(f"Each was timed {times}, at commit {' or '.join(commits.values())}.")
+        notes.append(f"Each was timed {times}.")
         return f"{markdown(rows)}\n\n{' '.join(notes)}"
 
 

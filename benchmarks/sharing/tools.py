@@ -66,8 +66,7 @@ def prepared(name: str, tools: Path) -> Path:
     """A case's folder. The tool's own Python fills it the first time."""
     folder = tools / "cases" / name
     case = folder / "case.json"
-    # An earlier version's case has other sizes.
-    if not case.exists() or "is_long" not in json.loads(case.read_text("utf-8")):
+    if not case.exists():
         python = tools / "envs" / CASES[name][0] / "bin/python"
         if not python.exists():
             raise Failed(f"{python} is missing")

@@ -151,14 +151,15 @@ def test_new_code_repeats_thinwires_runs_and_not_torchruns(tmp_path):
     assert not benchmark.is_missing(store, ours, code="1")
 
 
-def test_a_later_run_does_not_hide_a_failed_one(tmp_path):
+def test_a_failed_run_stays_in_the_table_until_newer_code_has_run(tmp_path):
     store = benchmark.StoredRows(tmp_path / "runs.jsonl")
     settings = benchmark.settings_of(benchmark._training("timm", "thinwire"))
     store.add(settings, {"commit": "older", "failure": "exit codes [1, 1]"})
+    assert "wrong: exit codes [1, 1]" in benchmark.stored_tables(store)["programs"]
     store.add(settings, a_result(80))
     text = benchmark.stored_tables(store)["programs"]
     assert "| 80.0 |" in text
-    assert "at commit older, and was wrong: exit codes [1, 1]" in text
+    assert "exit codes" not in text
 
 
 def test_a_judgement_holds_only_for_the_lines_that_were_read():

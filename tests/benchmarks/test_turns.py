@@ -149,7 +149,7 @@ def test_a_table_counts_each_round_of_the_latest_code(load, monkeypatch, tmp_pat
     for case in tables.LONG:
         add(case, "newer", {"seconds": 50})
     page = tables.filled(page)
-    assert "of these 5 is 1.20. Each was timed once, at commit newer." in page
+    assert "of these 5 is 1.20. Each was timed once." in page
     assert "Not timed yet" not in page
 
 
