@@ -7,12 +7,14 @@ from pathlib import Path
 TESTS = Path(__file__).parents[1]
 GUIDE = (TESTS.parent / "docs/guides/privacy.md").read_text("utf-8")
 REFERENCE = (TESTS.parent / "docs/reference/privacy.md").read_text("utf-8")
+UPGRADING = (TESTS.parent / "docs/upgrading.md").read_text("utf-8")
 
 
 def promises():
-    """The paragraphs, items and rows of both pages, but for their openings and the list of gaps."""
+    """The paragraphs, items and rows on privacy, but for the openings and the list of gaps."""
     text = GUIDE[GUIDE.index("\n## ") : GUIDE.index("\n## What it doesn't cover")]
     text += REFERENCE[REFERENCE.index("\n## ") :]
+    text += UPGRADING[UPGRADING.index("\n## Privacy") :]
     text = re.sub(r"(?s)```.*?```", "", text)
     text = re.sub(r"(?m)^#.*$|^\|.*\n\|[-|]+$", "", text)  # headings, and the heads of tables
     blocks = re.split(r"\n(?=\n|\* |\d\. |\|)", text)
