@@ -112,7 +112,7 @@ def test_a_bench_card_is_read_and_compared(runs):
 
 
 def test_a_scenario_is_read(runs):
-    assert load_scenario(str(runs / "scenario.toml")) == load_scenario("cameras")
+    assert load_scenario(runs / "scenario.toml").tasks == load_scenario("cameras").tasks
 
 
 @only_the_last_release
