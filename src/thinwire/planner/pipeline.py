@@ -12,17 +12,6 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-__all__ = [
-    "ACCUMULATE",
-    "Costs",
-    "Hop",
-    "Machine",
-    "Part",
-    "Pipeline",
-    "best_pipeline",
-    "checkpointed",
-]
-
 ACCUMULATE = 16
 """Batches of a step, where nobody has said how many there are."""
 
@@ -185,8 +174,6 @@ class Pipeline:
         if stage:  # or it would wait for batches while the stage before it waits for a gradient
             most = min(most, self.num_warmup_microbatches(stage - 1) - 1)
         return max(len(later), int(most))
-
-    ahead = num_warmup_microbatches  # its name before 0.5.0
 
     def memory(self, stage: int, accumulate: int = ACCUMULATE) -> float:
         """Bytes at a stage's peak."""
