@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import json
 import math
 import os
 import re
@@ -16,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from thinwire import planner
 from thinwire._base.outputs import check_output, write_output
 from thinwire._base.system.shell import command_line
+from thinwire._base.toml_text import toml_text
 from thinwire.api._arguments import File, cluster_name, method_specs, parse_methods
 from thinwire.api.results import PlanResult
 from thinwire.cluster import LINKS, Cluster, cluster_to_toml, link_latency, link_rate, load_cluster
@@ -341,12 +341,9 @@ class Planning:
         words = ["thinwire", "run", cluster, "--processes", str(len(nodes))]
         words += ["--method", row.program, "--config", str(path)]
         words += [word for key in q.given("task", "data") for word in (f"--{key}", getattr(q, key))]
-        lines = [f"# {line}" for line in f"{found.verdict}\n{command_line(words)}".splitlines()]
-        lines += ["", "[train]", f"batch = {self.job.batch}"]
-        if row.settings:
-            lines += ["", f"[{json.dumps(row.program) if ':' in row.program else row.program}]"]
-            lines += [f"{key} = {json.dumps(value)}" for key, value in row.settings.items()]
-        write_output("--write", path, None, "\n".join(lines) + "\n")
+        values = {"train": {"batch": self.job.batch}, row.program: row.settings}
+        heading = f"{found.verdict}\n{command_line(words)}".splitlines()
+        write_output("--write", path, None, toml_text(values, {(): heading}))
         other = (
             f"It trains the task {q.task or 'digits'} with that task's own model, not "
             f"{q.model or 'the one planned for'}: bring yours with --task module:Class."

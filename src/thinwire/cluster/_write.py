@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from decimal import Context, Decimal, localcontext
+from typing import Any
 
-from thinwire._base.files import quoted
-from thinwire.cluster.spec import Cluster, Link, Node
+from thinwire._base.toml_text import toml_text
+from thinwire.cluster.spec import Cluster, Link, Node, Site
 from thinwire.cluster.trace import Trace
 from thinwire.units import Quantity, exact_text, parse_rate, parse_time
 
@@ -33,38 +34,43 @@ def cluster_to_toml(cluster: Cluster) -> str:
 
     Runs of like nodes named x-0, x-1 ... are written once with a count.
     """
-    lines = [
-        "schema = 1",
-        f"name = {quoted(cluster.name)}",
-        f"description = {quoted(cluster.description)}",
-        f"latency = {_quantity(cluster.default_latency, 'time')}",
+    return toml_text(cluster_values(cluster))
+
+
+def cluster_values(cluster: Cluster) -> dict[str, Any]:
+    """The keys and tables of a cluster's file. A key whose value is None isn't written."""
+    nodes = [
+        {"name": name, "count": count or None, **dict(_node_values(node))}
+        for name, count, node in _runs(cluster)
     ]
-    if cluster.message_overhead:
-        lines.append(f"message_overhead = {_quantity(cluster.message_overhead, 'time')}")
-    if cluster.latency_jitter:
-        lines.append(f"latency_jitter = {cluster.latency_jitter!r}")
-    if cluster.measured_links:
-        lines.append("measured_links = true")
-    if cluster.servers:
-        lines.append(f"servers = {quoted(cluster.servers)}")
-    for site in cluster.sites:
-        lines += ["", "[[sites]]", f"name = {quoted(site.name)}"]
-        for key in ("uplink", "downlink"):
-            if (value := getattr(site, key)) is not None:
-                lines.append(f"{key} = {_quantity(value, 'rate')}")
-        if site.traffic_price is not None:
-            lines.append(f'traffic_price = "{float(site.traffic_price)!r} /GB"')
-        if site.host:
-            lines.append("host = true")
-    for name, count, node in _runs(cluster):
-        lines += ["", "[[nodes]]", f"name = {quoted(name)}"]
-        lines += [f"count = {count}"] if count else []
-        lines += _node_lines(node)
-    return "\n".join([*lines, *_link_lines(cluster)]) + "\n"
+    return {
+        "schema": 1,
+        "name": cluster.name,
+        "description": cluster.description,
+        "latency": _quantity(cluster.default_latency, "time"),
+        "message_overhead": _quantity(cluster.message_overhead or None, "time"),
+        "latency_jitter": cluster.latency_jitter or None,
+        "measured_links": cluster.measured_links or None,
+        "servers": list(cluster.servers) or None,
+        "sites": list(map(_site, cluster.sites)) or None,
+        "nodes": nodes,
+        **_network(cluster),
+    }
 
 
-def _quantity(value: float, quantity: Quantity) -> str:
-    return quoted(exact_text(value, quantity))
+def _quantity(value: float | None, quantity: Quantity) -> str | None:
+    return None if value is None else exact_text(value, quantity)
+
+
+def _site(site: Site) -> dict[str, Any]:
+    price = site.traffic_price
+    return {
+        "name": site.name,
+        "uplink": _quantity(site.uplink, "rate"),
+        "downlink": _quantity(site.downlink, "rate"),
+        "traffic_price": None if price is None else f"{float(price)!r} /GB",
+        "host": site.host or None,
+    }
 
 
 def _runs(cluster: Cluster) -> Iterator[tuple[str, int, Node]]:
@@ -87,70 +93,57 @@ def _runs(cluster: Cluster) -> Iterator[tuple[str, int, Node]]:
         i += max(count, 1)
 
 
-def _node_lines(node: Node) -> Iterator[str]:
+def _node_values(node: Node) -> Iterator[tuple[str, Any]]:
     for field in dataclasses.fields(Node):
         key, value = field.name, getattr(node, field.name)
         if key == "name" or value == {} or (key in _NODE_DEFAULTS and value == _NODE_DEFAULTS[key]):
             continue
         if isinstance(value, Trace):
-            yield f"{key} = {_trace(value)}"
-        elif key == "operation_weights":
-            yield f"{key} = {{ {', '.join(f'{k} = {weight!r}' for k, weight in value.items())} }}"
-        elif isinstance(value, Mapping):
-            rates = (f"{kind} = {_quantity(rate, 'byte_rate')}" for kind, rate in value.items())
-            yield f"{key} = {{ {', '.join(rates)} }}"
+            period = _quantity(value.period, "time")
+            value = {"times_s": list(value.times), "values": list(value.values), "period": period}
+        elif key == "kernel_rates":
+            value = {kind: _quantity(rate, "byte_rate") for kind, rate in value.items()}
         elif isinstance(value, Link):
-            yield f"{key} = {{ {', '.join(_link_fields(value))} }}"
+            value = _link(value)
         elif key == "away":
-            yield f"{key} = [{', '.join(_interval(*each) for each in value)}]"
+            value = [_interval(*each) for each in value]
         elif key == "price":
-            yield f'{key} = "{float(value)!r} /h"'
+            value = f"{float(value)!r} /h"
         elif value == math.inf:
-            yield f'{key} = "enough"'
+            value = "enough"
         elif key in _QUANTITIES:
-            yield f"{key} = {_quantity(value, _QUANTITIES[key])}"
-        elif isinstance(value, str):
-            yield f"{key} = {quoted(value)}"
-        else:
-            yield f"{key} = {value!r}"
+            value = _quantity(value, _QUANTITIES[key])
+        yield key, value
 
 
-def _interval(start: float, until: float) -> str:
-    end = "" if until == math.inf else f", until = {_quantity(until, 'time')}"
-    return f"{{ from = {_quantity(start, 'time')}{end} }}"
+def _interval(start: float, until: float) -> dict[str, Any]:
+    end = None if until == math.inf else until
+    return {"from": _quantity(start, "time"), "until": _quantity(end, "time")}
 
 
-def _trace(trace: Trace) -> str:
-    parts = [f"times_s = {list(trace.times)!r}", f"values = {list(trace.values)!r}"]
-    if trace.period is not None:
-        parts.append(f"period = {_quantity(trace.period, 'time')}")
-    return f"{{ {', '.join(parts)} }}"
+def _link(link: Link) -> dict[str, Any]:
+    return {"rate": _quantity(link.rate, "rate"), "latency": _quantity(link.latency, "time")}
 
 
-def _link_fields(link: Link) -> list[str]:
-    rate = [] if link.rate is None else [f"rate = {_quantity(link.rate, 'rate')}"]
-    return [*rate, f"latency = {_quantity(link.latency, 'time')}"]
-
-
-def _link_lines(cluster: Cluster) -> list[str]:
+def _network(cluster: Cluster) -> dict[str, Any]:
     """Matrices where every pair has a rate of its own, links otherwise."""
     links, n = cluster.links, cluster.size
     full = bool(links) and len(links) == n * (n - 1)
     if not full or any(link.rate is None for link in links.values()):
-        return _link_tables(cluster)
-    rates = _matrix(cluster, "rates", lambda link: link.rate or 0.0, parse_rate, ("Mbit/s", "B/s"))
+        return {"links": list(_link_tables(cluster)) or None}
+    rates = _matrix(cluster, lambda link: link.rate or 0.0, parse_rate, ("Mbit/s", "B/s"))
     if all(link.latency == cluster.default_latency for link in links.values()):
-        return rates
-    return rates + _matrix(cluster, "latencies", lambda link: link.latency, parse_time, ("ms", "s"))
+        return {"rates": rates}
+    latencies = _matrix(cluster, lambda link: link.latency, parse_time, ("ms", "s"))
+    return {"rates": rates, "latencies": latencies}
 
 
 def _matrix(
     cluster: Cluster,
-    key: str,
     value: Callable[[Link], float],
     parse: Callable[[str], float],
     units: tuple[str, str],
-) -> list[str]:
+) -> dict[str, Any]:
     """Rows of numbers, in the second unit where the first would not be exact."""
     n = cluster.size
     numbers = [[value(cluster.links[i, j]) if i != j else 0.0 for j in range(n)] for i in range(n)]
@@ -165,31 +158,26 @@ def _matrix(
         for x, cell in zip(row, cells, strict=True)
     ):
         unit, scaled = units[0], rows
-    body = [f"  [{', '.join(row)}]," for row in scaled]
-    return ["", f"[{key}]", f"unit = {quoted(unit)}", "matrix = [", *body, "]"]
+    return {"unit": unit, "matrix": scaled}
 
 
-def _plain(number: Decimal) -> str:
-    return repr(float(number)) if number != number.to_integral_value() else f"{number:f}"
+def _plain(number: Decimal) -> float:
+    return float(number) if number != number.to_integral_value() else int(number)
 
 
-def _link_tables(cluster: Cluster) -> list[str]:
+def _link_tables(cluster: Cluster) -> Iterator[dict[str, Any]]:
     """Links gathered: one table for all sources with like links to the same targets."""
     targets: dict[Link, dict[int, list[int]]] = {}
     for (src, dst), link in sorted(cluster.links.items()):
         targets.setdefault(link, {}).setdefault(src, []).append(dst)
-    lines: list[str] = []
     for link, by_source in targets.items():
         sources: dict[tuple[int, ...], list[int]] = {}
         for src, found in by_source.items():
             sources.setdefault(tuple(found), []).append(src)
         for found, together in sources.items():
-            lines += [
-                "",
-                "[[links]]",
-                f"from = {quoted([cluster.nodes[i].name for i in together])}",
-                f"to = {quoted([cluster.nodes[i].name for i in found])}",
-                "both_ways = false",
-                *_link_fields(link),
-            ]
-    return lines
+            yield {
+                "from": [cluster.nodes[i].name for i in together],
+                "to": [cluster.nodes[i].name for i in found],
+                "both_ways": False,
+                **_link(link),
+            }

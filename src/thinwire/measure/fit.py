@@ -8,10 +8,10 @@ import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-import msgspec
-
 from thinwire._base.passes import KERNELS, step_bytes
-from thinwire.cluster import Cluster, Link, Node, Site, cluster_from_toml, cluster_to_toml
+from thinwire._base.toml_text import toml_text
+from thinwire.cluster import Cluster, Link, Node, Site, cluster_from_toml
+from thinwire.cluster._write import cluster_values
 from thinwire.errors import ThinwireError
 from thinwire.measure.results import Computing, Spread, Survey
 from thinwire.measure.sharing import Capacities, Edge, find_capacities
@@ -433,34 +433,24 @@ def _layers(survey: Survey, ranks: Sequence[int], names: Mapping[int, str]) -> L
 
 def commented(fitted: Fitted) -> str:
     """The cluster as TOML, with a comment above every measured value."""
-    plain = cluster_to_toml(fitted.cluster)
-    lines = [line for text in fitted.header for line in _comment(text)]
-    lines += ["", *_with_notes(plain, fitted.notes)]
-    text = "\n".join(lines) + "\n"
+    values = cluster_values(fitted.cluster)
+    notes: dict[tuple[str | int, ...], Sequence[str]] = {(): fitted.header}
+    for (table, name, key), texts in fitted.notes.items():
+        if table == "links":
+            notes["rates",] = notes["links", 0] = texts  # the file has one of the two
+        elif table:
+            names = [entry["name"] for entry in values[table] or ()]
+            notes |= {(table, i, key): texts for i, each in enumerate(names) if each == name}
+        else:
+            notes[key,] = texts
+    text = toml_text(values, {path: _wrapped(texts) for path, texts in notes.items()})
     assert cluster_from_toml(text) == fitted.cluster
     return text
 
 
-def _with_notes(plain: str, notes: Mapping[_Key, list[str]]) -> Iterator[str]:
-    table, name, told = "", "", False
-    for line in plain.splitlines():
-        if line.startswith("["):
-            table, name = line.strip("[]"), ""
-            if table in ("links", "rates", "latencies") and not told:
-                told = True
-                yield from (c for text in notes.get(("links", "", ""), []) for c in _comment(text))
-            yield line
-            continue
-        key, _, value = line.partition(" = ")
-        if table and key == "name":
-            name = msgspec.json.decode(value)
-        for text in notes.get((table, name, key), []):
-            yield from _comment(text)
-        yield line
-
-
-def _comment(text: str) -> list[str]:
-    indent = "#   " if text.startswith("- ") else "# "
-    return textwrap.wrap(
-        text, _WIDTH, initial_indent="# ", subsequent_indent=indent, break_long_words=False
-    )
+def _wrapped(texts: Sequence[str]) -> list[str]:
+    lines = []
+    for text in texts:
+        indent = "  " if text.startswith("- ") else ""
+        lines += textwrap.wrap(text, _WIDTH - 2, subsequent_indent=indent, break_long_words=False)
+    return lines

@@ -16,7 +16,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from thinwire._base.files import quoted, read_text
+from thinwire._base.files import read_text
+from thinwire._base.toml_text import Comments, toml_text
 from thinwire.errors import InputError
 
 T = TypeVar("T")
@@ -26,6 +27,14 @@ SCHEMA = 1
 
 LOSS_COPIES = 4
 """A cross-entropy holds the scores, their log-softmax and the gradients of both."""
+
+_COMMENTS: Comments = {
+    ("layers",): ["layer, forward FLOPs, backward FLOPs, bytes kept for backward"],
+    ("tensors",): [
+        "index of its layer, name in it, shape, place among the gradients as",
+        "they are completed (-1: gets none), backward FLOPs done by then",
+    ],
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -273,29 +282,20 @@ class ModelTable:
 
     def to_toml(self) -> str:
         """The table as schema 1: `from_toml` makes an equal one of it."""
-        head = {"name": self.name, "batch": self.batch, "sample": self.sample}
-        head |= {"source": self.source, "notes": list(self.notes)}
-        lines = [f"schema = {SCHEMA}", *(f"{key} = {quoted(v)}" for key, v in head.items())]
-        lines += [f"storage.{key} = {quoted(v)}" for key, v in vars(self.storage).items() if v]
-        lines += [
-            "",
-            "# layer, forward FLOPs, backward FLOPs, bytes kept for backward",
-            "layers = [",
-        ]
-        for row in self.layers:
-            values = [row.name, row.forward_flops, row.backward_flops, row.activation_bytes]
-            lines.append(f"  {quoted(values)},")
-        lines += ["]", "", "# index of its layer, name in it, shape, place among the gradients as"]
-        lines += [
-            "# they are completed (-1: gets none), backward FLOPs done by then",
-            "tensors = [",
-        ]
+        tensors = []
         for tensor in self.tensors:
             order = -1 if tensor.order is None else tensor.order
             name = tensor.name.removeprefix(f"{self.layers[tensor.layer].name}.")
-            values = [tensor.layer, name, list(tensor.shape), order, tensor.ready_flops]
-            lines.append(f"  {quoted(values)},")
-        return "\n".join([*lines, "]"]) + "\n"
+            tensors.append([tensor.layer, name, list(tensor.shape), order, tensor.ready_flops])
+        values = {"schema": SCHEMA, "name": self.name, "batch": self.batch, "sample": self.sample}
+        values |= {"source": self.source, "notes": list(self.notes)}
+        values["layers"] = [
+            [row.name, row.forward_flops, row.backward_flops, row.activation_bytes]
+            for row in self.layers
+        ]
+        values["tensors"] = tensors
+        values["storage"] = {key: value for key, value in vars(self.storage).items() if value}
+        return toml_text(values, _COMMENTS)
 
     @classmethod
     def from_toml(cls, text: str, source: str = "model table") -> ModelTable:

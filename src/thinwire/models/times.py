@@ -12,7 +12,8 @@ from pathlib import Path
 
 import msgspec
 
-from thinwire._base.files import quoted, read_text
+from thinwire._base.files import read_text
+from thinwire._base.toml_text import toml_text
 from thinwire.errors import InputError, nearest
 from thinwire.models.table import SCHEMA, parse_file
 
@@ -24,6 +25,15 @@ class TimedTensor(msgspec.Struct, frozen=True, forbid_unknown_fields=True, array
 
     name: str
     numel: int
+
+
+_TENSORS = "name and elements of each trainable tensor, in the order of model.parameters()"
+_NOTES = {
+    "forward": "seconds, median",
+    "disturbed": "of no use: measure again",
+    "needed": "by tensor: seconds into the forward pass until its layer begins (or -1)",
+    "ready": "by tensor: seconds into the backward pass until its gradient is there (or -1)",
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -90,34 +100,24 @@ class LayerTimes:
 
         Equal to a tenth of a microsecond, to which they are rounded.
         """
-        lines = [
-            f"schema = {SCHEMA}",
-            f"model = {quoted(self.model)}",
-            f"batch = {self.batch}",
-            f"source = {quoted(self.source)}",
-            "",
-            "# name and elements of each trainable tensor, in the order of model.parameters()",
-            "tensors = [",
-            *(f"  {quoted([tensor.name, tensor.numel])}," for tensor in self.tensors),
-            "]",
+        nodes = [
+            {
+                "name": node.name,
+                "forward": _seconds(node.forward),
+                "backward": _seconds(node.backward),
+                "step": _seconds(node.step),
+                "count": node.count,
+                "spread": round(node.spread, 4),
+                "disturbed": True if node.disturbed else None,
+                "needed": list(map(_seconds, node.needed)),
+                "ready": list(map(_seconds, node.ready)),
+            }
+            for node in self.nodes
         ]
-        for node in self.nodes:
-            lines += [
-                "",
-                "[[nodes]]",
-                f"name = {quoted(node.name)}",
-                f"forward = {_seconds(node.forward)}        # seconds, median",
-                f"backward = {_seconds(node.backward)}",
-                f"step = {_seconds(node.step)}",
-                f"count = {node.count}",
-                f"spread = {node.spread:.4f}",
-                *(["disturbed = true        # of no use: measure again"] if node.disturbed else []),
-                "# by tensor: seconds into the forward pass until its layer begins (or -1)",
-                f"needed = [{', '.join(map(_seconds, node.needed))}]",
-                "# by tensor: seconds into the backward pass until its gradient is there (or -1)",
-                f"ready = [{', '.join(map(_seconds, node.ready))}]",
-            ]
-        return "\n".join(lines) + "\n"
+        values = {"schema": SCHEMA, "model": self.model, "batch": self.batch, "source": self.source}
+        values["tensors"] = [[tensor.name, tensor.numel] for tensor in self.tensors]
+        comments = {("nodes", i, key): [x] for i in range(len(nodes)) for key, x in _NOTES.items()}
+        return toml_text(values | {"nodes": nodes}, {("tensors",): [_TENSORS], **comments})
 
     @classmethod
     def from_toml(cls, text: str, source: str = "layer times") -> LayerTimes:
@@ -208,5 +208,5 @@ def _checked(node: _Node, num_tensors: int, source: str) -> NodeTimes:
     return NodeTimes(**fields)
 
 
-def _seconds(value: float | None) -> str:
-    return "-1" if value is None else f"{value:.7f}"
+def _seconds(value: float | None) -> float:
+    return -1 if value is None else round(value, 7)
