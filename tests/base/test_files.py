@@ -11,6 +11,8 @@ import pytest
 
 from thinwire._base import files
 from thinwire._base.files import parse_toml, read_text
+from thinwire._base.system import kind
+from thinwire._base.system.files import sole_writer
 from thinwire.cluster import Trace, cluster_from_toml, load_cluster
 from thinwire.errors import InputError
 from thinwire.run._ssh._hosts import load_hosts
@@ -42,7 +44,6 @@ SAVED: dict[str, Callable[[str], bytes]] = {
     "Windows line ends": lambda text: text.replace("\n", "\r\n").encode(),
     "old Mac line ends": lambda text: text.replace("\n", "\r").encode(),
     "no-break spaces": lambda text: text.replace(" = ", "\u00a0= ").encode(),
-    "a fence of Markdown": lambda text: f"```toml\n{text}```\n".encode(),
 }
 
 
@@ -64,11 +65,6 @@ def test_toml_is_read_however_it_was_saved(tmp_path: Path, how: str):
     ("data", "says"),
     [
         (b"a = 1\nb = '\xfc'\n", r"x:2: not UTF-8 text \(byte 0xfc\): save it as UTF-8"),
-        (
-            b"PK\x03\x04rest",
-            "x: cannot be read: it is a workbook or archive: save the sheet as CSV",
-        ),
-        (b"\x1f\x8brest", "unpack it first"),
         (b"a" * 101, "larger than"),
     ],
 )
@@ -79,6 +75,25 @@ def test_what_is_no_text_is_refused_with_what_to_do(tmp_path, monkeypatch, data,
         read_text(tmp_path / "x")
 
 
+@pytest.mark.parametrize("data", [b"PK\x03\x04\x14\0\xfc", b"\xd0\xcf\x11\xe0\0"])
+def test_a_workbook_is_not_taken_for_a_table_in_a_code_page(tmp_path, data):
+    (tmp_path / "x").write_bytes(data)
+    with pytest.raises(InputError, match="save it as UTF-8, and a workbook as CSV"):
+        read_text(tmp_path / "x", table=True)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
+@pytest.mark.parametrize("text", ["a,é\n", "x;14 ℃ № ㎡\n", "0,Zoë,Пуло,衬棵\n", "{}[] -- ___\n"])
+def test_a_short_text_of_odd_characters_is_not_garbled(tmp_path, text, encoding):
+    (tmp_path / "x").write_bytes(text.encode(encoding))
+    assert read_text(tmp_path / "x", table=True) == text
+
+
+def test_a_table_with_a_byte_that_windows_1252_lacks_is_still_read(tmp_path):
+    (tmp_path / "x").write_bytes("a,šťáva\n".encode("cp1250"))
+    assert read_text(tmp_path / "x", table=True) == "a,š\ufffdáva\n"
+
+
 IPERF3 = json.dumps({"start": {}, "end": {"sum_received": {"bits_per_second": 941e6}}})
 
 
@@ -87,38 +102,36 @@ IPERF3 = json.dumps({"start": {}, "end": {"sum_received": {"bits_per_second": 94
     "an ssh configuration, iperf3's JSON or YAML in place of TOML",
     "refused",
 )
-@pytest.mark.parametrize(
-    ("text", "says"),
-    [
-        ("Host alice\n  HostName 10.0.0.1\n  User me\n", "an ssh configuration"),
-        (IPERF3, "what iperf3 prints, and says 941 Mbit/s"),
-        ('{"train": {"lr": 0.1}}', "JSON"),
-        ("train:\n  lr: 0.1\n", "YAML"),
-        ("name,link\nalice,100\n", "a table"),
-        ("alice and bob\n", "a list, or plain text"),
-    ],
-)
-def test_another_kind_of_file_is_named_beside_an_example_of_ours(text: str, says: str):
-    with pytest.raises(InputError) as caught:
-        parse_toml(text, "x", '[[hosts]]\nname = "alice"\n')
-    assert (
-        str(caught.value)
-        == f'x: this is {says}. Write TOML, such as\n  [[hosts]]\n  name = "alice"'
-    )
+@pytest.mark.parametrize("text", ["Host alice\n  User me\n", IPERF3, "train:\n  lr: 0.1\n"])
+def test_another_kind_of_file_is_refused(text: str):
+    with pytest.raises(InputError, match=r"^x:1: not valid TOML"):
+        parse_toml(text, "x")
 
 
-@pytest.mark.parametrize(
-    ("line", "hint"),
-    [
-        ("link = 100 Mbit/s", 'put text in quotes: "100 Mbit/s"'),
-        ("jitter = 0,1", "write a decimal point"),
-        ("name = “desk”", "straight quotes"),
-    ],
-)
-def test_a_line_that_is_nearly_toml_is_named_with_the_fix(line: str, hint: str):
+@pytest.mark.parametrize("line", ["link = 100 Mbit/s", "jitter = 0,1", "name = “desk”", "```"])
+def test_a_line_that_is_nearly_toml_is_named_and_shown(line: str):
     with pytest.raises(InputError, match=r"^x:2: not valid TOML") as caught:
-        parse_toml(f"schema = 1\n{line}\n", "x", "")
-    assert hint in str(caught.value)
+        parse_toml(f"schema = 1\n{line}\n", "x")
+    assert str(caught.value).endswith(f": {line!r}")
+
+
+def test_a_write_that_fails_leaves_the_old_file_and_nothing_else(tmp_path):
+    files.write_whole(path := tmp_path / "x", b"old", 0o600)
+    with pytest.raises(TypeError), files.replacing(path) as stream:
+        stream.writelines([b"half", None])
+    assert list(tmp_path.iterdir()) == [path]
+    assert (path.read_bytes(), path.stat().st_mode & 0o777) == (b"old", 0o600)
+
+
+@pytest.mark.parametrize("windows", [False, True])
+def test_a_file_has_one_writer_and_on_windows_its_lock_lies_beside_it(
+    tmp_path, monkeypatch, windows
+):
+    monkeypatch.setattr(kind, "WINDOWS", windows)
+    with sole_writer(tmp_path / "x"), pytest.raises(BlockingIOError), sole_writer(tmp_path / "x"):
+        pass
+    with sole_writer(tmp_path / "x"):
+        assert [path.name for path in tmp_path.iterdir()] == [".x.lock" if windows else "x"]
 
 
 # Tables.

@@ -39,13 +39,19 @@ def test_that_holds_without_a_header_and_with_decimal_commas(tmp_path, separator
     "text",
     [
         "limit seconds joules\n100 14,5 139,8\n120 11,8 138,1\n",
-        "name limit seconds\nfirst 100 14,5\nsecond 120 11,8\n",
-        "limit  seconds\tjoules\n100  14.5\t139.8\n120  11.8\t138.1\n",
+        "0 1,5\n2,5 0\n",
+        "limit  seconds joules\n100  14.5 139.8\n120  11.8 138.1\n",
+        "0.0e+00 1.3e+00\n2.2e+00 0.0e+00\n",
         "100 14.5\n120\t11.8\n140 10.7\n",
     ],
 )
-def test_spaces_still_separate_beside_decimal_commas_and_stray_tabs(tmp_path, text):
+def test_spaces_separate_where_nothing_else_does(tmp_path, text):
     assert cells_of(tmp_path, text) == [line.split() for line in text.splitlines()]
+
+
+def test_a_short_table_below_many_titles_keeps_its_separator(tmp_path):
+    rows = cells_of(tmp_path, "Export of today\n" * 5 + "time_s;value\n0;1,5\n")
+    assert rows[-2:] == [["time_s", "value"], ["0", "1,5"]]
 
 
 def test_a_no_break_space_makes_no_second_name(tmp_path):

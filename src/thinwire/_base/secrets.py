@@ -6,7 +6,7 @@ So a part of a name proves nothing, and neither does a random-looking value alon
 
 from __future__ import annotations
 
-import codecs
+import json
 import os
 import re
 from collections import defaultdict
@@ -206,9 +206,8 @@ def suggests_secret(name: str) -> bool:
 
 def text_of(data: bytes) -> str:
     """The text in a file's bytes, and nothing for a binary file. PowerShell's `>` writes UTF-16."""
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return data.decode("utf-16", "replace")
-    return "" if b"\0" in data else data.decode("utf-8-sig", "replace")
+    text = data.decode(json.detect_encoding(data), "replace")
+    return "" if "\0" in text else text
 
 
 def _settings_in(text: str, file_name: str) -> Iterator[tuple[str, str]]:

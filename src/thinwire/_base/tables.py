@@ -1,7 +1,5 @@
 """Tables that users bring: from spreadsheets, from measuring scripts, typed by hand.
 
-The separator is the one that makes most numbers of the cells: comma, semicolon, tab, bar or spaces.
-Spaces count only where no other separator makes a table, since a name such as "RTX 3060" has them.
 Blank rows, comments, closing separators and Excel's `sep=;` line say nothing and are left out.
 """
 
@@ -20,19 +18,17 @@ from thinwire._base.files import read_with_encoding
 from thinwire._base.numbers import decimal_mark, read_number
 from thinwire.errors import InputError
 
-_SEPARATORS = ("\t", ";", "|", ",", " ")
-"""Where two do equally well, the first is taken."""
+_SEPARATORS = "\t;|,"
+"""Where two do equally well, the first is taken: a comma may also be a decimal mark."""
 
 _LOOK = 50
 """Lines that a separator is judged by."""
 
-_COMMENT = re.compile(r"\s*#(?!(?:DIV|N/A|NAME|NULL|NUM|REF|VALUE))")
-"""What begins with # and is none of a spreadsheet's errors."""
+_COMMENT = re.compile(r"\s*(?:```|#(?!(?:DIV|N/A|NAME|NULL|NUM|REF|VALUE)))")
+"""Markdown's fence, or what begins with # and is none of a spreadsheet's errors."""
 
 _TOTAL = re.compile(r"(?:(?:grand )?total|sum):?", re.I)
 """What a spreadsheet calls a last row of sums, which is no measurement."""
-
-_RULE = re.compile(r":?-+:?")
 
 _FORMULA = r"'*(?:\s*[=+@-]|[\t\r])"
 """How a cell begins that a spreadsheet would compute, or that looks like one made harmless."""
@@ -113,14 +109,7 @@ def read_sheet(path: str | os.PathLike[str], *, words: bool = False, limit: int 
         lines[0] = ""
     # Comments keep their place, so that lines keep their numbers.
     lines = ["" if _COMMENT.match(line) else line for line in lines]
-    filled = [line for line in lines if line.strip()][:_LOOK]
-    if words and filled:
-        header = next((line for line in filled if set(line) & set(_SEPARATORS[:-1])), "")
-        separator = max(_SEPARATORS[:-1], key=header.count)
-    else:
-        others = _SEPARATORS[:-1]
-        has_other = any(_makes_table(filled, each) for each in others)
-        separator = max(others if has_other else _SEPARATORS, key=lambda each: _worth(filled, each))
+    separator = _separator([line for line in lines if line.strip()][:_LOOK], words)
     try:
         rows = _split(lines, separator)
     except csv.Error as error:
@@ -164,31 +153,17 @@ def is_number(text: str) -> bool:
     return True
 
 
-def _makes_table(lines: list[str], separator: str) -> bool:
-    """Whether a separator other than the space divides most lines, and leaves no numbers joined."""
-    try:
-        rows = [row.cells for row in _split(lines, separator)]
-    except csv.Error:
-        return False
-    divided = [cells for cells in rows if cells[1:]]
-    if 2 * len(divided) < len(rows):
-        return False
-    for cell in chain.from_iterable(divided):
-        if " " in cell and not is_number(cell) and all(map(is_number, cell.split())):
-            return False
-    # Decimal commas also divide every line, except the header.
-    return separator != "," or any(not any(map(is_number, cells)) for cells in divided)
-
-
-def _worth(lines: list[str], separator: str) -> tuple[int, int]:
-    """How many cells are numbers; without any, as in a lone header, how many cells there are."""
-    try:
-        cells = [cell for row in _split(lines, separator) if row.cells[1:] for cell in row.cells]
-    except csv.Error:
-        return -1, 0
-    # A space groups thousands, but not beside a comma that separates.
-    numbers = [c for c in cells if is_number(c) and not (separator == "," and " " in c)]
-    return len(numbers), 0 if numbers else len(cells)
+def _separator(lines: list[str], words: bool) -> str:
+    """The header's most frequent one for words. For numbers, the one that most lines have."""
+    if words:
+        header = next((line for line in lines if set(line) & set(_SEPARATORS)), "")
+        return max(_SEPARATORS, key=header.count)
+    # Titles may stand above numbers, and a matrix needs no header. NumPy separates by spaces.
+    last = "".join(lines[-1:])
+    is_spaced = len(last.split()) > 1 and all(map(is_number, last.split()))
+    candidates = _SEPARATORS[:-1] if is_spaced else _SEPARATORS  # its commas are decimal marks
+    common = [x for x in candidates if 2 * sum(x in line for line in lines) > len(lines)]
+    return next(iter(common or [x for x in candidates if x in last]), " ")
 
 
 def _split(lines: list[str], separator: str) -> list[Row]:
@@ -200,7 +175,7 @@ def _split(lines: list[str], separator: str) -> list[Row]:
         cells = [cell.strip() for cell in cells]
         while cells and not cells[-1]:
             cells.pop()
-        if cells and not (separator == "|" and all(_RULE.fullmatch(c) for c in cells if c)):
+        if cells:
             rows.append(Row(reader.line_num, cells))
     return rows
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NoReturn, TypeAlias
 
 from thinwire._base.tables import Row, Sheet, is_number, read_sheet
@@ -57,7 +58,7 @@ def read_matrix(table: Table, name: str, paths: Paths) -> None:
                     ) from None
     for (i, j), value in values.items():
         both = value if symmetric is None else symmetric(value, values[j, i])
-        if problem := paths.set(attribute, (i, j), both, place(i, j)):
+        if problem := paths.set(attribute, (i, j), both, partial(place, i, j)):
             raise InputError(f"{place(i, j)}: row {i}, column {j} of {name}: {problem}")
 
 
@@ -74,7 +75,8 @@ def _inline_cells(table: Table, names: list[str]) -> tuple[_Cells, _Places]:
     (rows, path), n = table.items["matrix"], len(names)
     if not isinstance(rows, list) or not all(isinstance(row, list) for row in rows):
         table.fail("matrix", "matrix must be a list of rows, each a list of numbers")
-    _check_count(table.source.at(path), rows, names)
+    if len(rows) != n:
+        table.source.fail(path, _wrong_count(rows, names))
     for i, row in enumerate(rows):
         if len(row) != n:
             table.source.fail(
@@ -118,7 +120,7 @@ def _by_header(sheet: Sheet, names: Sequence[str]) -> _Layout | None:
             return [body[place] for place in order], columns
     if min(columns) and not all(is_number(row.cells[0]) for row in body):
         _refuse(sheet, body[0], "rows", [row.cells[0] for row in body], names)
-    _check_count(sheet.name, body, names)
+    _check_count(sheet, body, names)
     ranks = sorted(columns)  # rows without names stand in the order of the columns
     return [body[ranks.index(column)] for column in columns], columns
 
@@ -127,7 +129,7 @@ def _by_order(sheet: Sheet, names: Sequence[str]) -> _Layout:
     """The last rows, in the order of the nodes unless their first cells are names."""
     n = len(names)
     body = sheet.rows[-n:]
-    _check_count(sheet.name, body, names)
+    _check_count(sheet, body, names)
     named = int(max(len(row.cells) for row in body) > n)
     order = list(range(n))
     if named:
@@ -155,12 +157,16 @@ def _is_counted(texts: list[str]) -> bool:
     return texts in ([str(i + start) for i in range(len(texts))] for start in (0, 1))
 
 
-def _check_count(place: str, body: Sequence[Any], names: Sequence[str]) -> None:
+def _check_count(sheet: Sheet, body: Sequence[Row], names: Sequence[str]) -> None:
     if len(body) != len(names):
-        raise InputError(
-            f"{place}: the matrix has {len(body)} rows: it needs {len(names)}, one for each "
-            "node in their order (row: from, column: to)"
-        )
+        raise InputError(f"{sheet.name}: {_wrong_count(body, names)}")
+
+
+def _wrong_count(body: Sequence[Any], names: Sequence[str]) -> str:
+    return (
+        f"the matrix has {len(body)} rows: it needs {len(names)}, one for each node in their order "
+        "(row: from, column: to)"
+    )
 
 
 def _refuse(

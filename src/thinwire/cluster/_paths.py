@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import difflib
+from collections.abc import Callable
 
 from thinwire.cluster.spec import Link, Node
 from thinwire.errors import InputError, nearest
 
 _Pair = tuple[int, int]
+_Place = Callable[[], str]
+"""Finds the file and the line where something was said."""
 
 
 class Paths:
@@ -21,7 +24,7 @@ class Paths:
     def __init__(self, nodes: list[Node], groups: dict[str, list[int]]):
         self.nodes = nodes
         self._members = {node.name: [i] for i, node in enumerate(nodes)} | groups
-        self._said: dict[str, dict[_Pair, tuple[float, str]]] = {"rate": {}, "latency": {}}
+        self._said: dict[str, dict[_Pair, tuple[float, _Place]]] = {"rate": {}, "latency": {}}
 
     def find(self, names: list[str]) -> list[int]:
         """Indices of the nodes that these names of nodes, groups or sites stand for."""
@@ -36,14 +39,13 @@ class Paths:
                 )
         return [i for name in names for i in self._members[name]]
 
-    def set(self, attribute: str, pair: _Pair, value: float, place: str) -> str:
+    def set(self, attribute: str, pair: _Pair, value: float, place: _Place) -> str:
         """Note a rate or latency; returns what is wrong with it, or nothing."""
         src, dst = (self.nodes[i].name for i in pair)
         said = self._said[attribute]
         if pair in said:
-            return (
-                f"the {attribute} from {src!r} to {dst!r} is given twice, first in {said[pair][1]}"
-            )
+            first = said[pair][1]()
+            return f"the {attribute} from {src!r} to {dst!r} is given twice, first in {first}"
         if attribute == "rate" and value == 0:
             return f"no route from {src!r} to {dst!r}: the rate is 0; every pair needs one"
         said[pair] = (value, place)

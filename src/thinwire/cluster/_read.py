@@ -14,7 +14,6 @@ from typing import Any
 from thinwire._base.files import parse_toml
 from thinwire._base.passes import KERNELS
 from thinwire.cluster._fields import FieldError
-from thinwire.cluster._lines import toml_lines
 from thinwire.cluster._matrix import read_matrix
 from thinwire.cluster._paths import Paths
 from thinwire.cluster._table import Source, Table, number_of, text_of, whole_of
@@ -29,16 +28,6 @@ from thinwire.units import parse_compute, parse_power, parse_rate, parse_size, p
 SCHEMA = 1
 _MAX_COUNT = 100_000
 _PRICE = re.compile(r"\s*([+-]?[\d.]+(?:[eE][+-]?\d+)?)\s*(/\s*\w+)\s*")
-_EXAMPLE = """\
-schema = 1
-name = "mine"
-latency = "0.3 ms"
-[[nodes]]
-name = "desk"
-link = "100 Mbit/s"
-flops = "10 GFLOP/s"
-memory_rate = "8 GB/s"
-"""
 
 
 def _numbers(value: Any) -> tuple[float, ...]:
@@ -176,13 +165,8 @@ def cluster_from_toml(
 def read_cluster_file(text: str, source: str, folder: str | os.PathLike[str] | None) -> ClusterFile:
     """As `cluster_from_toml`, with the tables that the cluster came from."""
     text = text.removeprefix("\ufeff")
-    values = parse_toml(text, source, _EXAMPLE)
-    place = Source(
-        name=source,
-        lines=toml_lines(text),
-        folder=None if folder is None else FilePath(folder),
-    )
-    top = Table(place, (), values)
+    place = Source(name=source, text=text, folder=None if folder is None else FilePath(folder))
+    top = Table(place, (), parse_toml(text, source))
     schema = top.need("schema", whole_of, f"schema is missing: add schema = {SCHEMA} as first line")
     if schema != SCHEMA:
         top.fail("schema", f"schema = {schema}: this version of thinwire reads schema {SCHEMA}")
@@ -430,7 +414,7 @@ def _link_entry(table: Table, paths: Paths) -> None:
     for key, read in (("rate", link_rate), ("latency", link_latency)):
         if key in table.items:
             value = table.get(key, read, 0.0)
-            place = table.source.at(table.place(key))
+            place = partial(table.source.at, table.place(key))
             for pair in pairs:
                 if problem := paths.set(key, pair, value, place):
                     table.fail(key, problem)

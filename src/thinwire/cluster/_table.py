@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import unicodedata
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path as FilePath
 from typing import Any, NoReturn, TypeVar
 
@@ -17,15 +17,15 @@ T = TypeVar("T")
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Source:
-    """Where a text came from: its name in messages, its lines, the folder of files it names."""
+    """Where a text came from: its name in messages, the text, the folder of files it names."""
 
     name: str
-    lines: Mapping[Path, int]
+    text: str
     folder: FilePath | None
 
     def at(self, path: Path) -> str:
-        """File and line, as messages begin."""
-        return f"{self.name}:{line_of(self.lines, path)}"
+        """File and line, as messages begin. Finding the line is slow."""
+        return f"{self.name}:{line_of(self.text, path)}"
 
     def fail(self, path: Path, problem: object) -> NoReturn:
         """Raise an `InputError` that names the place."""

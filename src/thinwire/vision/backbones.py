@@ -16,8 +16,7 @@ import torch
 from safetensors.torch import load_file, save
 from torch import Tensor, nn
 
-from thinwire._base.files import read_text
-from thinwire._base.system.files import replace
+from thinwire._base.files import read_text, write_whole
 from thinwire.errors import InputError, nearest
 from thinwire.extras import needs
 from thinwire.tasks.table import import_named
@@ -448,10 +447,8 @@ def _with_lasting_names(spec: Spec, state: dict[str, Tensor]) -> dict[str, Tenso
 
 
 def _replace(file: Path, data: bytes) -> None:
-    partial = file.with_name(f"{file.name}.partial")
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
-        partial.write_bytes(data)
-        replace(partial, file)
+        write_whole(file, data)
     except OSError as error:
         raise InputError(f"can't write {file}: {error.strerror}") from error

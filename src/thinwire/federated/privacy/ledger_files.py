@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Any, BinaryIO, TypeAlias
 from urllib.parse import quote
 
-from thinwire._base.system.files import lock, open_descriptor, replace, state_folder
+from thinwire._base.files import write_whole
+from thinwire._base.system.files import lock, open_descriptor, state_folder
 from thinwire.errors import InputError, ThinwireError
 
 Line: TypeAlias = dict[str, Any]
@@ -63,9 +64,8 @@ def opened(own: Path, *, write: bool) -> Iterator[dict[Path, list[Line]]]:
 def keep_last(own: Path, question: str, release: str, values: bytes) -> None:
     """Store a site's latest noised sum beside its file. Without it, a repeat is computed again."""
     with suppress(OSError):
-        with _open(unfinished := own.with_name(f"{own.name}.new")) as file:
-            file.truncate(file.write(f"{question} {release} ".encode() + values))
-        replace(unfinished, own.with_name(f"{own.name}.last"))
+        data = f"{question} {release} ".encode() + values
+        write_whole(own.with_name(f"{own.name}.last"), data, 0o600)
 
 
 def read_last(own: Path, question: str) -> tuple[str, bytes] | None:
