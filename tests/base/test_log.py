@@ -1,9 +1,7 @@
 """The log is bounded, keeps secrets out, and neither needs nor disturbs anything."""
 
 import logging
-import os
 import re
-import sys
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -161,18 +159,17 @@ def test_a_survived_error_fails_a_test_that_does_not_expect_it(request):
 def test_on_windows_a_record_waits_for_another_processes_append(tmp_path, monkeypatch):
     path, calls = tmp_path / "log", []
 
-    def locking(descriptor, mode, _):
-        calls.append((mode, os.lseek(descriptor, 0, os.SEEK_CUR), b"first" in path.read_bytes()))
-        if len(calls) == 1:
-            raise PermissionError  # the other process has the lock
+    def note(call):
+        return lambda *_, **options: not calls.append((call, options, path.read_text("utf-8")))
 
-    msvcrt = SimpleNamespace(locking=locking, LK_NBLCK="lock", LK_UNLCK="unlock")
-    monkeypatch.setitem(sys.modules, "msvcrt", msvcrt)
+    monkeypatch.setattr("filelock.lock_descriptor", note("lock"))
+    monkeypatch.setattr("filelock.unlock_descriptor", note("unlock"))
     monkeypatch.setattr(files, "sys", SimpleNamespace(platform="win32"))
     handler = file.LogFile(str(path))
     for text in ("first", "second"):
         handler.emit(logging.makeLogRecord({"msg": text, "levelno": logging.ERROR}))
-    byte = files._LOCKED_BYTE
-    assert calls[:3] == [("lock", byte, False), ("lock", byte, False), ("unlock", byte, True)]
+    turn = [(call, options.get("blocking"), "first" in text) for call, options, text in calls[:2]]
+    assert turn == [("lock", True, False), ("unlock", None, True)]
     assert [record.text for record in handler.news()] == ["first", "second"]
+    assert [call for call, *_ in calls] == ["lock", "unlock"] * 3  # the lock keeps readers out
     handler.close_file()

@@ -16,6 +16,7 @@ import safetensors.torch
 import torch
 from torch import Tensor, nn
 
+from thinwire._base.system.files import cache_folder
 from thinwire.errors import InputError
 from thinwire.vision.images import OWN_EXTREMES, Record
 from thinwire.vision.networks import to_pixels
@@ -90,7 +91,7 @@ class FeatureCache:
         # The printed structure differs between library versions, so only the file name has it.
         weights.update(repr(backbone).encode())
         if folder is None:
-            folder = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "thinwire", "features")
+            folder = cache_folder() / "features"
         self.file = Path(folder).expanduser() / f"{weights.hexdigest()[:24]}.sqlite"
         self.backbone, self.device = backbone.to(device), device
         self.computed = 0

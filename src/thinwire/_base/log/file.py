@@ -82,13 +82,14 @@ class LogFile(logging.Handler):
             if (size := self._size()) == self._read_to:
                 return []
             start = self._read_to if size > self._read_to else 0
-            data = self._read(start)
+            with appending(self._file.fileno()):
+                data = self._read(start)
             self._read_to = start + len(data)
         return records_in(data)
 
     def holds(self, text: str) -> bool:
         """Whether a record has exactly this text."""
-        with self.lock or contextlib.nullcontext():
+        with self.lock or contextlib.nullcontext(), appending(self._file.fileno()):
             return any(record.text == text for record in records_in(self._read(0)))
 
     def close_file(self) -> None:

@@ -23,9 +23,6 @@ from thinwire._base.system import kind
 PATIENCE = 10.0
 """Seconds for which another program may hold a file that is to be replaced."""
 
-_LOCKED_BYTE = 1 << 40
-"""Windows' locks keep readers out too, so the locked byte lies beyond the end of the file."""
-
 _KEEP_SIZE = 1
 """FALLOC_FL_KEEP_SIZE of linux/falloc.h."""
 
@@ -44,61 +41,53 @@ def write_at(descriptor: int, data: bytes, offset: int) -> None:
         os.write(descriptor, data)
 
 
-def unlock(descriptor: int) -> None:
-    """Give up `lock`. Closing isn't enough where a forked child, such as a loader's worker, still
-    has the file open."""
-    if sys.platform != "win32":
-        import fcntl
-
-        fcntl.flock(descriptor, fcntl.LOCK_UN)
-
-
 def lock(descriptor: int, *, wait: bool = False) -> None:
-    """Keep other lockers out of an open file until it is closed. Anybody can still read it.
+    """Keep other lockers out of an open file until it is closed. On Windows, readers too.
 
     Raises:
         BlockingIOError: somebody else has the lock, and `wait` is false.
         OSError: the file system has no locks.
     """
-    if sys.platform != "win32":
-        import fcntl
+    from filelock import lock_descriptor
 
-        fcntl.flock(descriptor, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
-        return
-    import msvcrt
+    if not lock_descriptor(descriptor, blocking=wait, poll_interval=0.01):
+        raise BlockingIOError(errno.EAGAIN, "another process has locked the file")
 
-    position = os.lseek(descriptor, 0, os.SEEK_CUR)
-    os.lseek(descriptor, _LOCKED_BYTE, os.SEEK_SET)
-    try:
-        while True:
-            with contextlib.suppress(PermissionError):
-                return msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
-            if not wait:
-                raise BlockingIOError(errno.EAGAIN, "another process has locked the file")
-            time.sleep(0.05)
-    finally:
-        os.lseek(descriptor, position, os.SEEK_SET)
+
+def _unlock(descriptor: int) -> None:
+    """Closing isn't enough where a forked child, such as a loader's worker, has the file too."""
+    from filelock import unlock_descriptor
+
+    with contextlib.suppress(OSError):
+        unlock_descriptor(descriptor)
+
+
+@contextlib.contextmanager
+def sole_writer(path: Path) -> Iterator[None]:
+    """Within, the file is locked, and anybody can still read it. Raises as `lock` does."""
+    with open(path.with_name(f".{path.name}.lock") if kind.WINDOWS else path, "ab") as file:
+        lock(file.fileno())
+        try:
+            yield
+        finally:
+            _unlock(file.fileno())
 
 
 @contextlib.contextmanager
 def appending(descriptor: int) -> Iterator[None]:
-    """Within, a write to a file that several processes append to overwrites none of theirs. Blocks.
+    """Within, a file that several processes append to can be written and read safely. Blocks.
 
     On Windows an append is a seek and then a write, so the processes take turns.
     """
     if sys.platform != "win32":
         yield
         return
-    import msvcrt
-
     with contextlib.suppress(OSError):  # a file system without locks
         lock(descriptor, wait=True)
     try:
         yield
     finally:
-        with contextlib.suppress(OSError):
-            os.lseek(descriptor, _LOCKED_BYTE, os.SEEK_SET)
-            msvcrt.locking(descriptor, msvcrt.LK_UNLCK, 1)
+        _unlock(descriptor)
 
 
 def claim(path: Path) -> BinaryIO | None:
@@ -118,6 +107,11 @@ def claim(path: Path) -> BinaryIO | None:
 def state_folder() -> Path:
     """The user's folder for what outlasts a run, and must not be shared with its output."""
     return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "thinwire")
+
+
+def cache_folder() -> Path:
+    """The user's folder for what can be made again."""
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "thinwire")
 
 
 def replace(source: str | os.PathLike[str], target: str | os.PathLike[str]) -> Path:
