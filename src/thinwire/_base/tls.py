@@ -1,4 +1,4 @@
-"""TLS contexts that trust only what thinwire gives them."""
+"""Certificates, and TLS contexts that trust only what thinwire gives them."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import _ssl
 import contextlib
 import ssl
 from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -53,3 +54,26 @@ class TlsContext(_Standard):
     options = vars(_ssl._SSLContext)["options"]
     verify_flags = vars(_ssl._SSLContext)["verify_flags"]
     verify_mode = vars(_ssl._SSLContext)["verify_mode"]
+
+
+def new_certificate() -> tuple[str, str]:
+    """A self-signed certificate and its private key, as PEM."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives import hashes, serialization
+    from cryptography.hazmat.primitives.asymmetric import ec
+
+    key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "thinwire")])
+    certificate = (
+        x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number())
+        .not_valid_before(now - timedelta(days=1))  # another machine's clock may be behind
+        .not_valid_after(now + timedelta(days=3650))
+        .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+        .sign(key, hashes.SHA256())
+    )
+    pem = serialization.Encoding.PEM
+    private = key.private_bytes(
+        pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+    return certificate.public_bytes(pem).decode(), private.decode()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import ssl
 from collections.abc import Sequence
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -13,13 +12,12 @@ import msgspec
 
 from thinwire._base.files import read_text
 from thinwire._base.system.files import private_file
-from thinwire._base.tls import TlsContext
+from thinwire._base.tls import TlsContext, new_certificate
 from thinwire.errors import InputError
 from thinwire.extras import needs
 
 with needs("flwr==1.42.*", "a deployed run"):  # which brings cryptography
-    from cryptography import x509
-    from cryptography.hazmat.primitives import hashes, serialization
+    from cryptography.hazmat.primitives import serialization
     from cryptography.hazmat.primitives.asymmetric import ec
 
 _PEM = serialization.Encoding.PEM
@@ -78,7 +76,7 @@ def read_keys(path: Path, kind: type[_Keys]) -> _Keys:
 def new_keys(folder: Path, names: Sequence[str]) -> None:
     """Write NAME.key for each site, and add the sites to server.key, which is made if missing."""
     path = folder / "server.key"
-    server = read_keys(path, ServerKeys) if path.exists() else _new_server()
+    server = read_keys(path, ServerKeys) if path.exists() else ServerKeys(*new_certificate(), {})
     files: dict[Path, msgspec.Struct] = {}
     for name in names:
         if not re.fullmatch(r"\w[\w.-]{0,63}", name):
@@ -116,13 +114,3 @@ def private_pem(key: ec.EllipticCurvePrivateKey) -> str:
     """A private key as text, without a password."""
     form = serialization.PrivateFormat.PKCS8
     return key.private_bytes(_PEM, form, serialization.NoEncryption()).decode()
-
-
-def _new_server() -> ServerKeys:
-    key, now, name = new_key(), datetime.now(UTC), x509.Name.from_rfc4514_string("CN=thinwire")
-    valid = now - timedelta(days=1), now + timedelta(days=3650)
-    builder = x509.CertificateBuilder(
-        name, name, key.public_key(), x509.random_serial_number(), *valid
-    )
-    certificate = builder.sign(key, hashes.SHA256()).public_bytes(_PEM).decode()
-    return ServerKeys(certificate, private_pem(key), {})
