@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
 from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
 from thinwire._base.files import check_file, write_file
 from thinwire._base.interrupts import interrupted_once
 from thinwire._base.outputs import check_output
 from thinwire._base.printing import page, progress
+from thinwire._base.progress import shown
 from thinwire.errors import InputError, ThinwireError
 from thinwire.measure.fit import Fitted, cautions, commented, fit
 from thinwire.measure.output import json_text, or_none, print_line, print_pairs, print_rows
@@ -62,15 +63,13 @@ def probe(request: Request, files: Files) -> int:
     saver = _Saver(files)
     with interrupted_once():
         try:
-            found = survey(request, saver)
+            with shown(saver.console, transient=True) as saver.show:
+                found = survey(request, saver)
         except KeyboardInterrupt:
-            saver.bar.stop()
             if _is_rank_0():
                 kept = f"is in {files.cluster}" if saver.wrote else "is too little for a cluster"
                 print(f"probe: interrupted; what was measured until now {kept}", flush=True)
             raise
-        finally:
-            saver.bar.stop()
     if found is None:
         return 0
     fitted = fit(found, files.name)  # raises what `keep` has ignored
@@ -82,19 +81,15 @@ def probe(request: Request, files: Files) -> int:
 class _Saver(Watcher):
     """Shows progress, and rewrites the files after each part."""
 
+    show: Callable[..., None]
+
     def __init__(self, files: Files):
-        self._files, self._console, self.wrote = files, progress(), False
-        text = TextColumn("{task.description}", markup=False)
-        columns = BarColumn(20), MofNCompleteColumn(), TimeElapsedColumn(), text
-        self._progress = Progress(*columns, console=self._console, transient=True)
-        self._task, self.bar = self._progress.add_task(""), self._progress.live
+        self._files, self.console, self.wrote = files, progress(), False
 
     def say(self, text: str, done: int, total: int) -> None:
-        if self._console.is_terminal:
-            self._progress.update(self._task, description=text, completed=done, total=total)
-            self.bar.start()
-        else:
-            self._console.print(f"probe: {done + 1} of {total}: {text}")
+        self.show("probe", done, total, text)
+        if not self.console.is_terminal:
+            self.console.print(f"probe: {done + 1} of {total}: {text}")
 
     def keep(self, found: Survey) -> None:
         files = self._files

@@ -11,10 +11,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from thinwire._base.progress import Progress, silent
 from thinwire.skin import detector, heads
 from thinwire.skin.encoders import Batch, Encoders, open_image
 from thinwire.skin.folds import TEST, Case
-from thinwire.skin.progress import Progress, silent
 from thinwire.vision.ahead import InOrder
 from thinwire.vision.features import image_key
 

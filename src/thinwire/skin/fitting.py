@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from thinwire._base.progress import Progress, silent
 from thinwire.errors import InputError
 from thinwire.skin import detector, heads
 from thinwire.skin.calibration import (
@@ -22,7 +23,6 @@ from thinwire.skin.calibration import (
 )
 from thinwire.skin.clinic import Clinic
 from thinwire.skin.folds import NUM_FOLDS
-from thinwire.skin.progress import Progress, silent
 from thinwire.skin.settings import Member
 from thinwire.vision._answers import divisors_of
 

@@ -11,8 +11,8 @@ from typing import NamedTuple
 import numpy as np
 from scipy.cluster.hierarchy import DisjointSet
 
+from thinwire._base.progress import Progress, silent
 from thinwire.errors import InputError
-from thinwire.skin.progress import Progress, silent
 from thinwire.vision._diagnoses import with_classes_of_boxes
 from thinwire.vision.holdout import (
     NO_PATIENTS,

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from thinwire._base.progress import Progress, silent
 from thinwire.errors import InputError
 from thinwire.federated.privacy.gate import Compute
 from thinwire.federated.privacy.head import Examples, PrivateHead
@@ -23,7 +24,6 @@ from thinwire.skin.encoders import Encoders
 from thinwire.skin.fitting import Blend, Fit
 from thinwire.skin.folds import TEST, Case
 from thinwire.skin.intervals import for_small_counts
-from thinwire.skin.progress import Progress, silent
 from thinwire.skin.scores import brief, evaluate
 from thinwire.vision.images import ImageSet
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from thinwire._base.progress import Progress, shown
 from thinwire.errors import InputError
 from thinwire.federated.privacy.classes import (
     rare_classes,
@@ -29,7 +30,6 @@ from thinwire.skin.encoders import Encoders, frozen_encoders
 from thinwire.skin.fields import declared, subject_of
 from thinwire.skin.fitting import Blend, Fit
 from thinwire.skin.folds import TEST, Case, split_cases
-from thinwire.skin.progress import Progress, shown
 from thinwire.skin.questions import check_question
 from thinwire.skin.scores import Scores, brief
 from thinwire.skin.settings import Member

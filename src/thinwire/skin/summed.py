@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from thinwire._base.progress import Progress, silent
 from thinwire.federated.privacy.refusals import Kind, RefusalError
 from thinwire.federated.privacy.sums import Reachable, Sums, TooFewSitesError, Total
 from thinwire.federated.privacy.terms import Terms
@@ -28,7 +29,6 @@ from thinwire.skin.fitting import (
     with_tiny_offsets,
 )
 from thinwire.skin.folds import NUM_FOLDS, TEST
-from thinwire.skin.progress import Progress, silent
 from thinwire.skin.settings import Member
 
 

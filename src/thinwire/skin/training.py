@@ -16,6 +16,7 @@ import torch
 from thinwire import loop
 from thinwire._base.files import write_whole
 from thinwire._base.outputs import Outputs
+from thinwire._base.progress import Progress, silent
 from thinwire._version import __version__
 from thinwire.errors import InputError
 from thinwire.federated.privacy.classes import (
@@ -44,7 +45,6 @@ from thinwire.skin.folds import NUM_FOLDS, TEST, Case, check_images, split_cases
 from thinwire.skin.intervals import for_small_counts
 from thinwire.skin.model import save_model
 from thinwire.skin.private_results import protection, write_private_folder
-from thinwire.skin.progress import Progress, silent
 from thinwire.skin.report import examples_of, headline, on_overlooked, report_page
 from thinwire.skin.scores import brief, evaluate
 from thinwire.skin.settings import NOTICE, Detection, FineTuning, Member
