@@ -9,15 +9,15 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
-import tempfile
 import time
 from pathlib import Path
 from typing import Literal
 
 import msgspec
 
+from thinwire._base.files import write_whole
 from thinwire._base.printing import printable
-from thinwire._base.system.files import replace, state_folder
+from thinwire._base.system.files import state_folder
 from thinwire.errors import InputError
 from thinwire.wire._invitations.invitation import Invitation
 from thinwire.wire.keys import Keys, make_keys, stored_keys
@@ -59,10 +59,7 @@ class Pairing(msgspec.Struct, frozen=True, kw_only=True):
         """Write the file, which only this user can read."""
         try:
             _folder().mkdir(mode=0o700, parents=True, exist_ok=True)
-            descriptor, temporary = tempfile.mkstemp(dir=_folder())
-            with os.fdopen(descriptor, "wb") as file:
-                file.write(msgspec.json.encode(self))
-            replace(temporary, self.path)
+            write_whole(self.path, msgspec.json.encode(self), 0o600)
         except OSError as error:
             raise InputError(
                 f"the pairing can't be stored in {_folder()}: {error.strerror}; set XDG_STATE_HOME "

@@ -12,12 +12,11 @@ import re
 import secrets
 import ssl
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from thinwire._base.files import read_text
 from thinwire._base.system.files import private_file
-from thinwire._base.tls import TlsContext
+from thinwire._base.tls import TlsContext, new_certificate
 from thinwire.errors import InputError
 
 __all__ = ["Keys", "keys_from_environment", "new_keys", "new_token", "read_keys"]
@@ -156,25 +155,7 @@ def new_token(path: Path) -> None:
 
 def make_keys() -> Keys:
     """A server's keys: a random token, and a new self-signed certificate with its private key."""
-    from cryptography import x509
-    from cryptography.hazmat.primitives import hashes, serialization
-    from cryptography.hazmat.primitives.asymmetric import ec
-
-    key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
-    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "thinwire")])
-    certificate = (
-        x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number())
-        .not_valid_before(now)
-        .not_valid_after(now + timedelta(days=3650))
-        .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
-        .sign(key, hashes.SHA256())
-    )
-    pem = serialization.Encoding.PEM
-    private = key.private_bytes(
-        pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
-    return Keys(secrets.token_hex(16), (certificate.public_bytes(pem) + private).decode())
+    return Keys(secrets.token_hex(16), "".join(new_certificate()))
 
 
 def stored_keys(path: Path) -> Keys:

@@ -5,12 +5,11 @@ from __future__ import annotations
 import contextlib
 import json
 import re
-import tomllib
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from thinwire._base.files import quoted, read_text
+from thinwire._base.files import read_text
 from thinwire.errors import InputError
 
 if TYPE_CHECKING:  # most runs have no such file, and are spared the import
@@ -32,8 +31,9 @@ def is_settings(path: Path) -> bool:
 def rewritten(path: Path, replace: Replace) -> bytes | None:
     """The file with its texts replaced. None if none has changed, or if it can't be parsed."""
     import yaml
+    from tomlkit.exceptions import TOMLKitError
 
-    with contextlib.suppress(InputError, yaml.YAMLError, tomllib.TOMLDecodeError, RecursionError):
+    with contextlib.suppress(InputError, yaml.YAMLError, TOMLKitError, RecursionError):
         text = read_text(path)
         changed = (_toml if path.suffix.lower() == ".toml" else _yaml)(text, replace)
         return None if changed == text else changed.encode()
@@ -81,20 +81,18 @@ def _nodes(node: yaml.Node, key: str, seen: set[int]) -> Iterator[tuple[str, yam
 
 
 def _toml(text: str, replace: Replace) -> str:
-    # tomllib gives no positions, so a value is found again by its spellings.
-    for key, old in _strings(tomllib.loads(text), ""):
-        if (new := replace(key, old)) != old:
-            for spelling in (f"'''{old}'''", f"'{old}'", quoted(old), json.dumps(old)):
-                text = text.replace(spelling, quoted(new))
-    return text
+    import tomlkit
 
+    def edit(container: Any, key: str) -> None:
+        entries = container.items() if isinstance(container, dict) else enumerate(container)
+        for place, value in list(entries):
+            name = place if isinstance(place, str) else key
+            if isinstance(value, dict | list):
+                edit(value, name)
+            elif isinstance(value, str) and (new := replace(name, str(value))) != value:
+                container[place] = new
+                changed.append(name)
 
-def _strings(value: object, key: str) -> Iterator[tuple[str, str]]:
-    if isinstance(value, dict):
-        for name, entry in value.items():
-            yield from _strings(entry, name)
-    elif isinstance(value, list):
-        for entry in value:
-            yield from _strings(entry, key)
-    elif isinstance(value, str):
-        yield key, value
+    changed: list[str] = []
+    edit(document := tomlkit.parse(text), "")
+    return document.as_string() if changed else text

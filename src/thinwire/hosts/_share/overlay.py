@@ -28,6 +28,7 @@ from thinwire._base.importing import when_imported
 from thinwire._base.patches import Row, register
 from thinwire._base.patching import patch
 from thinwire._base.system.confining import DEVICE_FOLDERS, write_only_in
+from thinwire._base.system.files import cache_folder
 from thinwire._base.system.names import extended_path, openable_path
 from thinwire.hosts._files.databases import LOGS, Originals, database_uri, parse_database
 from thinwire.hosts._share.disk import DiskAllowance, size_of
@@ -89,9 +90,7 @@ def _private_place(scratch: Path, absolute: str) -> str:
 
 def _folder_for_kernels() -> Path | None:
     try:
-        folder = Path(
-            os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "thinwire/kernels"
-        )
+        folder = cache_folder() / "kernels"
         for name in _COMPILERS:
             (folder / name.lower()).mkdir(parents=True, exist_ok=True)
     except (OSError, RuntimeError):
