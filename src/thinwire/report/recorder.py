@@ -17,7 +17,7 @@ from types import TracebackType
 import msgspec
 
 from thinwire._base.observing import tell
-from thinwire._base.system.files import lock, open_descriptor, reserve, unlock
+from thinwire._base.system.files import open_descriptor, reserve, sole_writer
 from thinwire.errors import InputError, ThinwireError
 from thinwire.report.record import End, Eval, Line, Note, Step
 
@@ -61,7 +61,8 @@ class Recorder:
     def __init__(self, folder: str | os.PathLike[str], part: int | None = None):
         self.path = Path(folder) / part_name(part)
         self._encode = msgspec.json.Encoder().encode
-        self._file = _open_appending(self.path)
+        self._lock = contextlib.ExitStack()
+        self._file = _open_appending(self.path, self._lock)
 
     def write(self, line: Line) -> None:
         """Append one line; it is with the operating system when this returns."""
@@ -110,8 +111,7 @@ class Recorder:
         except OSError as error:
             raise self._unwritable(error) from None
         finally:
-            with contextlib.suppress(OSError):
-                unlock(file)
+            self._lock.close()
             os.close(file)
 
     def __enter__(self) -> Recorder:
@@ -176,7 +176,7 @@ class TrainingRecorder:
             tell(f"{error}. The training goes on; its record is incomplete")
 
 
-def _open_appending(path: Path) -> int:
+def _open_appending(path: Path, lock: contextlib.ExitStack) -> int:
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         file = open_descriptor(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o644)
@@ -186,7 +186,7 @@ def _open_appending(path: Path) -> int:
             "give a folder that you may write to"
         ) from error
     try:
-        lock(file)
+        lock.enter_context(sole_writer(path))
     except OSError as error:
         os.close(file)
         raise InputError(
