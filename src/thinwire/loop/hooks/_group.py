@@ -18,8 +18,8 @@ import torch.distributed as dist
 from torch import nn
 
 from thinwire._backend.estimates import gather_objects, repeating_for_lost
+from thinwire._base.files import replacing
 from thinwire._base.observing import explain, tell
-from thinwire._base.system.files import replace
 from thinwire.loop.base._equalize import (
     PIECE,
     PROGRESS_EVERY,
@@ -156,10 +156,5 @@ def send_files(folder: Path, root: int, sizes: Mapping[str, int], lacking: list[
 def _writing(path: Path) -> Iterator[Callable[[Any], object]]:
     """A file that appears only when it is complete, however many ranks of a host write it."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    part = path.with_name(f".{path.name}.{group_rank()}.part")
-    try:
-        with open(part, "wb") as file:
-            yield file.write
-        replace(part, path)
-    finally:
-        part.unlink(missing_ok=True)
+    with replacing(path) as file:
+        yield file.write
