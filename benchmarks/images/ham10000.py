@@ -34,12 +34,12 @@ from torch import Tensor
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from common._stored_rows import StoredRows
+from thinwire._base.progress import shown
 from thinwire.skin._central import with_hidden_layers
 from thinwire.skin.clinic import Clinic
 from thinwire.skin.encoders import Encoders, frozen_encoders
 from thinwire.skin.fitting import Calibrator, Fit, ask_locally, fit_detector, fit_heads
 from thinwire.skin.folds import TEST, Case, split_cases
-from thinwire.skin.progress import shown
 from thinwire.skin.scores import evaluate
 from thinwire.skin.settings import members_of
 from thinwire.vision import read_images

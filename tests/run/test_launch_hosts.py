@@ -193,10 +193,7 @@ def test_the_hostfile_of_mpi_is_taken(tmp_path, text, processes):
     ("text", "says"),
     [
         ("localhost slots=2\n10.0.0.2 slots=2\n", "'localhost' has the loopback address"),
-        (
-            "Host alice\n  HostName 10.0.0.1\n",
-            r"ssh configuration\. Write TOML, such as\n  \[\[hosts\]\]",
-        ),
+        ("Host alice\n  HostName 10.0.0.1\n", "not valid TOML.*'Host alice'"),
         ("me@alice slots=2\n", "a user"),
         ("alice:29500\n", "a port"),
         ("10.0.0.1 ansible_user=me\n", "not valid TOML"),

@@ -9,8 +9,8 @@ from typing import Any
 
 from thinwire._base.folders import claim_folder
 from thinwire._base.outputs import Outputs
+from thinwire._base.progress import Progress, silent
 from thinwire.errors import InputError
-from thinwire.skin.progress import Progress, silent
 from thinwire.skin.settings import check_packages
 
 

@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from thinwire._base.devices import use_device
+from thinwire._base.progress import Progress, silent
 from thinwire.api._scoring import score as score
 from thinwire.errors import InputError
 from thinwire.report.table import Table
 from thinwire.report.words import score_words
-from thinwire.skin.progress import Progress, silent
 from thinwire.skin.settings import Member, check_packages
 
 

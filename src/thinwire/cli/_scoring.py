@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from thinwire._base import printing
+from thinwire._base.progress import shown
 from thinwire.cli.columns import (
     AcceptLoss,
     GroupColumn,
@@ -18,7 +19,6 @@ from thinwire.cli.columns import (
     PatientsPerSite,
     chosen,
 )
-from thinwire.skin.progress import shown
 
 Answer = Annotated[
     str | None,

@@ -2,24 +2,22 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import inspect
 import json
 import logging
 import os
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from rich.console import Console
 from rich.text import Text
 
 from thinwire._base.folders import Stopped
 from thinwire._base.outputs import check_output
 from thinwire._base.printing import page, printable, progress
+from thinwire._base.progress import shown
 from thinwire._base.system.shell import quote
 from thinwire.cli._scoring import Answer, score
 from thinwire.cli.columns import (
@@ -269,7 +267,8 @@ def data(
     )
     read = functools.partial(_read_with_progress, path, client=column_of(split), **options)
     images = fed.read_for_manifest(read, path, manifest, task) if manifest else read()
-    with _bar("Comparing training and test images") as advance:
+    with shown(transient=True) as show:
+        advance = functools.partial(show, "Comparing training and test images")
         summary = summarize(images, task or images.tasks[0], split, clients, seed, advance)
     if json_:
         print(json.dumps(summary))
@@ -292,18 +291,8 @@ def _read_with_progress(path: Path, **columns: Any) -> ImageSet:
     """`read_images` with a progress bar on a terminal."""
     from thinwire.vision import read_images
 
-    with _bar("Checking images") as advance:
-        return read_images(path, progress=advance, **columns)
-
-
-@contextlib.contextmanager
-def _bar(title: str) -> Iterator[Callable[[int, int], None]]:
-    from rich.progress import Progress
-
-    console = progress()
-    with Progress(console=console, transient=True, disable=not console.is_terminal) as bar:
-        job = bar.add_task(title, total=None)
-        yield lambda done, total: bar.update(job, completed=done, total=total)
+    with shown(transient=True) as show:
+        return read_images(path, progress=functools.partial(show, "Checking images"), **columns)
 
 
 def _print_summary(images: ImageSet, summary: dict[str, Any]) -> None:
@@ -385,7 +374,7 @@ def train(
     console = progress()
     say = functools.partial(console.print, markup=False, highlight=False, soft_wrap=True)
     try:
-        with _display(console) as show:
+        with shown(console) as show:
             folder = fed.train(
                 path,
                 columns=chosen(
@@ -421,36 +410,6 @@ def train(
 def _print_model(folder: Path) -> None:
     print(f"Model: {folder / 'model'}")
     print(f"Try it: thinwire fed predict {quote(str(folder))} IMAGES")
-
-
-@contextlib.contextmanager
-def _display(console: Console) -> Iterator[Callable[[str, int, int, str], None]]:
-    """A bar for each stage on a terminal; elsewhere a line at its end and every ten seconds."""
-    from rich import progress
-
-    bars = progress.Progress(
-        progress.TextColumn("{task.description}", markup=False),
-        progress.BarColumn(),
-        progress.MofNCompleteColumn(),
-        progress.TimeRemainingColumn(elapsed_when_finished=True),
-        progress.TextColumn("{task.fields[remark]}", markup=False),
-        console=console,
-        disable=not console.is_terminal,
-        speed_estimate_period=3600,
-    )
-    stages, printed = {}, time.monotonic()
-
-    def show(stage: str, done: int, total: int, remark: str) -> None:
-        nonlocal printed
-        if stage not in stages:
-            stages[stage] = bars.add_task(printable(stage), total=total, remark="")
-        bars.update(stages[stage], completed=done, remark=remark)
-        if bars.disable and (done == total or time.monotonic() > printed + 10):
-            console.out(f"{stage}: {done}/{total} {remark}".rstrip(), highlight=False)
-            printed = time.monotonic()
-
-    with bars:
-        yield show
 
 
 @_with_training_options

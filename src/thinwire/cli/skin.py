@@ -12,6 +12,7 @@ from typing import Annotated, Any
 import typer
 
 from thinwire._base import printing
+from thinwire._base.progress import shown, silent
 from thinwire._base.system.shell import quote
 from thinwire.cli._scoring import Answer, score
 from thinwire.cli.columns import (
@@ -25,7 +26,6 @@ from thinwire.cli.columns import (
 )
 from thinwire.cli.privacy import CLASSES_HELP, class_list
 from thinwire.errors import InputError
-from thinwire.skin.progress import shown, silent
 from thinwire.skin.settings import (
     NOTICE,
     Detection,

@@ -194,7 +194,7 @@ def read_settings(path: Path) -> dict[str, Any]:
     Raises:
         InputError: an unreadable file, with the line.
     """
-    return _flatten(parse_toml(read_text(path), str(path), "[train]\nlr = 0.1"))
+    return _flatten(parse_toml(read_text(path), str(path)))
 
 
 def _flatten(tree: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:

@@ -21,6 +21,7 @@ from typing import Any
 
 import torch
 
+from thinwire._base.files import replacing
 from thinwire._base.flat import is_finite
 from thinwire._base.system.files import replace
 from thinwire.checkpoints._files import is_intact, read_file, write_file
@@ -361,4 +362,5 @@ def _duplicate(file: Path, name: Path) -> None:
     try:
         name.hardlink_to(file)
     except OSError:
-        replace(shutil.copyfile(file, name.with_suffix(".partial")), name)
+        with replacing(name) as target, file.open("rb") as source:
+            shutil.copyfileobj(source, target)

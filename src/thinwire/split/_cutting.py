@@ -23,6 +23,7 @@ import msgspec
 import torch
 
 from thinwire._base.files import write_whole
+from thinwire._base.system.files import cache_folder
 from thinwire.errors import InputError
 from thinwire.planner.pipeline import Hop, Machine, Pipeline, best_pipeline
 from thinwire.split._arguments import newest_arguments
@@ -193,9 +194,8 @@ class Cutting:
         machines = [machine.name for machine in self._machines]
         key = json.dumps([os.getcwd(), sys.argv[:1], self.name, machines, *identity], default=str)
         with contextlib.suppress(OSError, RuntimeError, msgspec.DecodeError):
-            cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
             name = hashlib.blake2b(key.encode(), digest_size=8).hexdigest()
-            self._file = cache / "thinwire" / "splits" / f"{name}.json"
+            self._file = cache_folder() / "splits" / f"{name}.json"
             self._note = msgspec.json.decode(self._file.read_bytes(), type=_Note)
 
     def _write_note(self) -> None:

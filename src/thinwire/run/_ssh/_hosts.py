@@ -9,19 +9,12 @@ from pathlib import Path
 from typing import Any
 
 from thinwire._base.files import parse_toml, read_text
-from thinwire.cluster._lines import toml_lines
 from thinwire.cluster._table import Source, Table, text_of, whole_of
 from thinwire.errors import InputError, nearest
 from thinwire.wire._address import names_loopback, numeric_address, why_not_for_others
 
 SCHEMA = 1
 PORT = 29500
-_EXAMPLE = """\
-[[hosts]]
-name = "alice"
-address = "192.168.1.10"
-processes = 1
-"""
 _TOP_KEYS = ("schema", "port", "master", "defaults", "hosts")
 _SET_BY_TORCHRUN = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR",
                     "MASTER_PORT")  # fmt: skip
@@ -79,8 +72,8 @@ def load_hosts(file: Path) -> Hosts:
         if problem := _hidden(machines):
             raise InputError(f"{file}: {problem[1]}")
         return Hosts(machines=machines)
-    values = parse_toml(text, str(file), _EXAMPLE)
-    top = Table(Source(name=str(file), lines=toml_lines(text), folder=file.parent), (), values)
+    values = parse_toml(text, str(file))
+    top = Table(Source(name=str(file), text=text, folder=file.parent), (), values)
     if "nodes" in top.items:
         top.fail("nodes", "this describes a cluster to simulate; hosts to start are [[hosts]]")
     top.only(_TOP_KEYS, "a file of hosts")

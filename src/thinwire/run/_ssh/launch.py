@@ -31,6 +31,7 @@ from pathlib import Path
 from typing import IO, TextIO
 
 from thinwire._base.interrupts import handling
+from thinwire._base.system.files import cache_folder
 from thinwire._base.system.kind import refuse_windows
 from thinwire.errors import InputError
 from thinwire.run._ssh._hosts import Hosts, Machine, load_hosts
@@ -155,7 +156,7 @@ def token_advice(hosts: Hosts) -> str:
     if all(TOKEN_FILE in machine.env for machine in hosts.machines):
         return ""
     if keys_from_environment() is None and not any(TOKEN in m.env for m in hosts.machines):
-        file = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "thinwire", "token")
+        file = cache_folder() / "token"
         with contextlib.suppress(InputError):
             if not file.exists():
                 new_token(file)
