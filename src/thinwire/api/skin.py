@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Any
 
 from thinwire._base.devices import use_device
+from thinwire._base.progress import Progress, silent
 from thinwire.errors import InputError
 from thinwire.report.table import Table
 from thinwire.report.words import score_words
-from thinwire.skin.progress import Progress, silent
 from thinwire.skin.settings import Member, check_packages
 
 
