@@ -302,7 +302,7 @@ def test_commands_on_the_pages_exist_and_every_one_is_shown():
     [
         ("generate", "methods_page", "reference/methods.md"),
         ("readme", "readme_page", "../README.md"),
-        ("readme", "picture", "images/overview.svg"),
+        ("readme", "picture", "images/demo.svg"),
         ("terminals", "picture", "images/terminals.svg"),
         *(("references", f"{x}_page", f"reference/{x}.md") for x in REFERENCES),
         ("references", "torch_page", "internals/torch.md"),

@@ -1,5 +1,5 @@
-"""The README's figures are those of the stored runs. Its commands, and those of the tutorial on
-uneven machines, also run here on shortened trainings.
+"""The figures of the README and of the papers are those of the stored runs. The README's commands,
+and those of the tutorial on uneven machines, also run here on shortened trainings.
 
 tests/test_docs.py holds the README's generated parts and its pictures to the stored runs.
 """
@@ -22,7 +22,10 @@ README = (HOUSE / "README.md").read_text("utf-8")
 TUTORIAL = (HOUSE / "docs/tutorials/uneven_machines.md").read_text("utf-8")
 LOOPBACK = ("--listen", "127.0.0.1:0")
 SYSTEMS = re.findall(r"(?m)^\| \[(.*?)\]\(docs/papers.md.*?\) \| (.*) \| `(.*)` \|$", README)
-"""Each one's name, result and command."""
+"""Each one's name, purpose and command."""
+PAPERS = (HOUSE / "docs/papers.md").read_text("utf-8")
+RESULTS = {x[0]: x[1:] for x in re.findall(r"(?m)^\| \[(.*?)\]\(#.*?\) \| (.*?) \|(.*?)\|", PAPERS)}
+"""By a system's name, its result and that of one machine."""
 
 
 def stored(name: str) -> list[dict]:
@@ -54,29 +57,42 @@ def first(tmp_path: Path) -> Iterator[Pc]:
 
 
 def test_every_published_system_has_a_command_that_test_papers_runs():
-    papers = (HOUSE / "docs/papers.md").read_text("utf-8").partition("\n## Survey")[0]
+    papers = PAPERS.partition("\n## Survey")[0]
     entries = dict(entry.split("\n", 1) for entry in papers.split("\n## ")[1:])
-    assert sorted(name for name, _, _ in SYSTEMS) == sorted(entries)
+    assert sorted(name for name, _, _ in SYSTEMS) == sorted(entries) == sorted(RESULTS)
     assert SYSTEMS[0][0] == "ASHL"
     for name, _, command in SYSTEMS:
         assert f"\n{command}\n" in entries[name]
 
 
-@pytest.mark.parametrize(("name", "result", "command"), SYSTEMS, ids=[row[0] for row in SYSTEMS])
-def test_a_system_s_figures_are_in_its_command_s_output(name, result, command):
+@pytest.mark.parametrize(("name", "_", "command"), SYSTEMS, ids=[row[0] for row in SYSTEMS])
+def test_a_system_s_figures_are_in_its_command_s_output(name, _, command):
+    result, alone = RESULTS[name]
     figure = r"(?<![\w.-])\d[\d.]*(?<!\.)(?:×| (?:%|kB|times|points|GFLOP/s))?"
     claimed = re.findall(figure, re.sub(r"\[.*?\]\(.*?\)", "", result))  # a link has its own source
     assert claimed or name == "Skin diseases"
     assert set(claimed) <= set(re.findall(figure, " ".join(typed(command)["lines"])))
     assert typed(command)["seconds"] < 90
+    if "than DDP" in result and command.split()[2] != "equal.toml":
+        (words,) = (x for x in options(PAPERS, "compare")[:2] if x[0] == command.split()[2])
+        ending = typed(shlex.join(["thinwire", "compare", *words]))["lines"][-2]
+        assert f"{re.search(figure, alone)[0]} sooner than plain DDP" in ending
 
 
 def test_the_entrances_commands_have_stored_runs():
-    for verb in ("share", "run"):
-        for words in options(README, verb):
-            assert typed(shlex.join(["thinwire", verb, *words]))["lines"]
+    for words in options(README, "run"):
+        assert typed(shlex.join(["thinwire", "run", *words]))["lines"]
     demos = [row for row in stored("readme_commands") if " demo" in row["settings"]["command"]]
     assert max(row["result"]["seconds"] for row in demos) < 180
+
+
+def test_the_figures_that_are_written_by_hand_are_those_of_the_manual():
+    manual = "".join(
+        (HOUSE / f"docs/{x}.md").read_text("utf-8") for x in ("expect", "reference/programs")
+    )
+    for figures in ("1.4 to 2.8", "12 of 20", "6 of 23"):
+        assert figures in README
+        assert figures in manual
 
 
 def test_no_code_block_scrolls_sideways():
@@ -85,7 +101,7 @@ def test_no_code_block_scrolls_sideways():
 
 
 def test_the_accuracy_on_skin_is_that_of_the_results():
-    accuracy = re.search(r"([\d.]+) % balanced accuracy", README)[1]
+    accuracy = re.search(r"([\d.]+) % balanced accuracy", PAPERS)[1]
     results = (HOUSE / "benchmarks/images/images.md").read_text("utf-8")
     assert f"| default, with hidden layers | {accuracy} (" in results
 
@@ -96,15 +112,15 @@ def test_the_index_has_every_example_and_begins_with_those_without_thinwire():
     scripts = [path.name for path in EXAMPLES.glob("*.py")]
     assert sorted(rows) == sorted(scripts + [path.name for path in EXAMPLES.glob("*.ipynb")])
     assert [name for name in scripts if f" examples/{name}" not in rows[name]] == []
-    for name in list(rows)[:3]:
+    for name in list(rows)[:4]:
         assert "thinwire" not in (EXAMPLES / name).read_text("utf-8")
 
 
 @pytest.mark.slow
 @pytest.mark.distributed
 def test_the_plain_loop_is_shared(first: Pc):
-    between_pcs, inside_one = options(README, "share")
-    assert between_pcs == inside_one[-1:]
+    index = (EXAMPLES / "README.md").read_text("utf-8")
+    inside_one = re.search(r"`thinwire share (.* examples/plain_loop.py)`", index)[1].split()
     first.share("--parts", "1:1", "--out", "out", *inside_one, "--steps=4")
     first.ends_with(0, "step 4: loss")
     assert json.loads((first.folder / "out/share.json").read_bytes())["parts"]["cpu:1"] > 0
@@ -116,13 +132,13 @@ def test_the_ddp_script_trains_on_two_hosts(first: Pc, tmp_path: Path):
     (words,) = options(README, "run")
     assert [word.removeprefix("examples/") for word in words] == options(TUTORIAL, "run")[-1]
     second = Pc(tmp_path, "second", torch=True)
-    first.start("run", *LOOPBACK, *words, "--batches=60")
+    first.start("run", *LOOPBACK, *words, "--steps=16")
     try:
         second.join(first.wait_for(r"thinwire join (tw1\w+)")[1]).ends_with(0)
     finally:
         second.stop()
     first.ends_with(0, "2 hosts trained")
-    assert float(first.wait_for(r"held-out loss: (\S+)")[1]) < 3.5  # it begins at 4.9
+    assert float(first.wait_for(r"held-out loss (\S+)")[1]) < 3.5  # it begins at 4.9
 
 
 @pytest.mark.slow

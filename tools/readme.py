@@ -1,15 +1,16 @@
-"""Writes the README's tables, its quoted output and its two pictures from the stored runs."""
+"""Writes the README's figures and its two pictures from the stored runs."""
 
 from __future__ import annotations
 
 import importlib
 import re
 import sys
-import textwrap
-from collections.abc import Iterator
 from pathlib import Path
 from statistics import fmean, median
-from typing import NamedTuple
+from typing import Any
+
+from thinwire.api._demo_run.report import loss_over_time
+from thinwire.api._demo_run.results import Point, Row, extrapolate
 
 __all__ = ["picture", "readme_page"]
 
@@ -20,96 +21,85 @@ sharing = importlib.import_module("sharing.tables")
 real_models = importlib.import_module("finetuning.real_models")
 
 BLOCK = re.compile(r"(?s)(?<=<!-- written by tools/readme.py -->\n).*?(?=<!-- end -->)")
-OURS, OTHERS = "#1f6fc5", "#b4b9c0"
-WIDTH, HEIGHT, TOP, BOTTOM = 900, 350, 62, 320
-COLUMNS = 88
-"""A longer line of a code block scrolls sideways on GitHub."""
-SCALE = 105
-"""Pixels of a bar as long as one machine's."""
-
-
-class Bar(NamedTuple):
-    """Without a speed-up it is a heading."""
-
-    label: str
-    speed_up: float | None = None
-    colour: str = OURS
+REAL_MODELS = "benchmarks/finetuning/real_models.md"
 
 
 def readme_page() -> str:
     """The whole text of README.md."""
-    blocks = iter([sharing.readme_table(), _choice_of_auto(), _table_of_run()])
+    blocks = iter([_caption(), _example(), _situations()])
     return BLOCK.sub(lambda _: f"\n{next(blocks)}\n\n", (HOUSE / "README.md").read_text("utf-8"))
 
 
-def _choice_of_auto() -> str:
-    lines = terminals.stored_run("thinwire run --hosts 2 examples/plain_ddp.py")["lines"]
-    choice = next(line for line in lines if line.startswith("thinwire: auto chose"))
-    return f"```text\n{textwrap.fill(choice, COLUMNS)}\n```"
+def picture() -> str:
+    """The demo's own chart, as images/demo.svg."""
+    return loss_over_time(_median_demo())[0].document()
 
 
-def _table_of_run() -> str:
-    contests = real_models.stored_contests()
-    with_ddp = [x for x in contests if "ddp" in x.ways]
-    over_ddp = [fmean(x.speed_ups("auto", over="ddp")) for x in with_ddp]
-    over_one = [fmean(x.at_equal_loss("auto")) for x in contests]
+def _median_demo() -> list[Row]:
+    """One host, DDP and thinwire, in the stored run with the median speed-up over one host."""
+    demos = [_rows_of(run) for run in terminals.stored_runs("thinwire demo run")]
+    demos.sort(key=lambda rows: rows[0].end.time / rows[2].end.time)
+    return demos[len(demos) // 2]
+
+
+def _rows_of(run: dict[str, Any]) -> list[Row]:
+    points = {stem: [Point(**x) for x in row] for stem, row in run["evaluations"].items()}
+    rest = extrapolate(points["ddp"], points["python"])
+    return [
+        Row(label="one host", command="", measured=points["python"]),
+        Row(label="DDP", command="", measured=points["ddp"], extrapolated=rest),
+        Row(label="thinwire", command="", measured=points["thinwire"]),
+    ]
+
+
+def _caption() -> str:
+    alone, ddp, ours = (row.end.time for row in _median_demo())
     return (
-        f"`thinwire run` was {min(over_ddp):.0f} to {max(over_ddp):.0f} times as fast as DDP "
-        f"for the same samples. It reached its loss **{min(over_one):.1f} to {max(over_one):.1f}** "
-        f"times as fast as one host.\n\n{real_models.overview(contests)}"
+        "The chart has [the demo's](docs/reference/demo.md) held-out loss over time. On two uneven "
+        f"hosts with a slow link, thinwire took {ours:.0f} s. The faster host alone took "
+        f"{alone:.0f} s, and DDP would take {ddp:.0f} s."
     )
 
 
-def picture() -> str:
-    """The whole SVG, on white so that it can be read on a dark page."""
-    parts = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" '
-        'font-family="Helvetica, Arial, sans-serif" font-size="13" fill="#1c1c1c">',
-        f'<rect width="{WIDTH}" height="{HEIGHT}" fill="white"/>',
-        *_panel(20, "thinwire share", "Public scripts on two CPU cores", list(_sharing_bars())),
-        *_panel(480, "thinwire run", "Two hosts, a slow link, equal loss", list(_running_bars())),
-    ]
-    return "\n".join([*parts, "</svg>\n"])
+def _example() -> str:
+    def outcome(command: str) -> tuple[str, ...]:
+        text = "\n".join(terminals.stored_runs(command)[-1]["lines"])
+        (found,) = re.findall(r"trained for (\d+) s, held-out loss (\S+)", text)
+        return found
+
+    seconds, loss = outcome(terminals.COMMAND)
+    seconds_alone, loss_alone = outcome(f"python {terminals.COMMAND.split()[-1]}")
+    return (
+        "In this recorded run, each host is one CPU core, and their link has 100 Mbit/s. They "
+        f"trained for **{seconds} s**, to a loss of {loss}. One host took {seconds_alone} s, and "
+        f"ended at {loss_alone}."
+    )
 
 
-def _sharing_bars() -> Iterator[Bar]:
-    long, short = sharing.TABLES["long"], sharing.TABLES["short"].medians()
-    yield Bar("Long runs that suit it")
-    for (name, _), speed_up in zip(long.measured(), long.medians(), strict=True):
-        yield Bar(name.partition(" (")[0], speed_up)
-    yield Bar("Runs of a minute")
-    yield Bar(f"median of {len(short)} scripts", median(short))
-
-
-def _running_bars() -> Iterator[Bar]:
+def _situations() -> str:
+    speed_ups: dict[bool, list[float]] = {True: [], False: []}
     for contest in real_models.stored_contests():
-        yield Bar(contest.title)
-        for way, label in (("ddp", "DDP"), ("torchft", "torchft"), ("auto", "thinwire run")):
-            if way in contest.ways:
-                speed_up = fmean(contest.at_equal_loss(way))
-                yield Bar(label, speed_up, OURS if way == "auto" else OTHERS)
-
-
-def _panel(left: int, command: str, setting: str, bars: list[Bar]) -> Iterator[str]:
-    yield f'<text x="{left}" y="26" font-size="17" font-weight="bold">{command}</text>'
-    yield f'<text x="{left}" y="45" fill="#555">{setting}: speed-up over one alone</text>'
-    zero, pitch = left + 170, (BOTTOM - TOP) / len(bars)
-    line = f'x1="{zero + SCALE}" x2="{zero + SCALE}" y1="{TOP + pitch:.0f}" y2="{BOTTOM + 4}"'
-    yield f'<line {line} stroke="#555" stroke-dasharray="3 3"/>'
-    yield f'<text x="{zero + SCALE}" y="{BOTTOM + 19}" text-anchor="middle">one alone</text>'
-    for row, bar in enumerate(bars):
-        y = round(TOP + (row + 0.75) * pitch)
-        if bar.speed_up is None:
-            yield f'<text x="{left}" y="{y}" font-weight="bold">{bar.label}</text>'
-            continue
-        length = round(SCALE * bar.speed_up)
-        yield f'<text x="{zero - 8}" y="{y}" text-anchor="end">{bar.label}</text>'
-        yield f'<rect x="{zero}" y="{y - 11}" width="{length}" height="13" fill="{bar.colour}"/>'
-        # Beyond the line, which would cross a figure beside a short bar.
-        yield f'<text x="{zero + max(length, SCALE) + 6}" y="{y}">{bar.speed_up:.2f}×</text>'
+        speed_ups["uneven" in contest.title].append(fmean(contest.at_equal_loss("auto")))
+    equal, uneven = (f"{min(speed_ups[x]):.1f} to {max(speed_ups[x]):.1f}" for x in (False, True))
+    long, short = (median(sharing.TABLES[name].medians()) for name in ("long", "short"))
+    return "\n".join([
+        "| you have | type | speed-up over one PC |",
+        "|---|---|---|",
+        "| a DDP script, and two similar PCs on a slow link | `thinwire run --hosts 2 train.py` | "
+        f"**{equal}** for [distilgpt2 and ResNet-18]({REAL_MODELS}) |",
+        "| a DDP script, and four PCs on slow links | `thinwire run --hosts 4 train.py` | "
+        "**1.4 to 2.8** for [a small model with tuned rates](docs/expect.md#thinwire-run), "
+        "whose steps sleep in place of a GPU |",
+        "| a long training for one GPU, and a second device | `thinwire share train.py` | "
+        f"**{long:.1f}**, the median of [five programs](benchmarks/sharing/share.md#six-programs) "
+        "that suit it, inside one PC |",
+        "| a training of a minute, or a slow link to a PC of half the speed | `python train.py` | "
+        f"**No.** thinwire gave {short:.2f} for [the first](benchmarks/sharing/share_scripts.md"
+        f"#the-speed-up-in-short-runs), and {uneven} for [the second]({REAL_MODELS}). |",
+    ])  # fmt: skip
 
 
 if __name__ == "__main__":
     (HOUSE / "README.md").write_text(readme_page(), "utf-8")
-    (HOUSE / "docs/images/overview.svg").write_text(picture(), "utf-8")
+    (HOUSE / "docs/images/demo.svg").write_text(picture(), "utf-8")
     (HOUSE / "docs/images/terminals.svg").write_text(terminals.picture(), "utf-8")

@@ -13,10 +13,10 @@ from html import escape
 from pathlib import Path
 from typing import Any
 
-__all__ = ["picture", "stored_run"]
+__all__ = ["picture", "stored_runs"]
 
 RESULTS = Path(__file__).parents[1] / "benchmarks/results/readme_commands.jsonl"
-COMMAND = "thinwire share examples/plain_loop.py"
+COMMAND = "thinwire run --hosts 2 examples/transformer_ddp.py"
 FIRST_HOST = (
     r"training\. To speed it up.*",
     r" +thinwire join .*",
@@ -45,10 +45,10 @@ COLUMNS = 57
 """So many characters of 12 pixels' height fit into a terminal, in the usual monospaced fonts."""
 
 
-def stored_run(command: str) -> dict[str, Any]:
-    """What benchmarks/published/readme_commands.py has stored last for a command."""
+def stored_runs(command: str) -> list[dict[str, Any]]:
+    """What benchmarks/published/readme_commands.py has stored for a command."""
     rows = [json.loads(line) for line in RESULTS.read_text("utf-8").splitlines()]
-    return {row["settings"]["command"]: row["result"] for row in rows}[command]
+    return [row["result"] for row in rows if row["settings"]["command"] == command]
 
 
 def excerpt(lines: Sequence[str], patterns: Sequence[str]) -> list[str]:
@@ -71,7 +71,7 @@ def excerpt(lines: Sequence[str], patterns: Sequence[str]) -> list[str]:
 
 def picture() -> str:
     """The whole SVG."""
-    run = stored_run(COMMAND)
+    run = stored_runs(COMMAND)[-1]
     first = _rows(COMMAND, excerpt(run["lines"], FIRST_HOST))
     joiner = _rows(run["joiner_command"], excerpt(run["joiner_lines"], JOINER))
     height = TITLE_HEIGHT + ROW_HEIGHT * max(len(first), len(joiner)) + PADDING

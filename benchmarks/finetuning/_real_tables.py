@@ -76,9 +76,7 @@ def details(contests: Sequence[Contest]) -> str:
     parts = []
     for contest in contests:
         parts += [f"### {contest.title}", markdown([_row(contest, way) for way in contest.ways])]
-    results = [result for each in contests for seed in each.seeds for result in seed.values()]
-    commits = {result["code"]: result["commit"] for result in reversed(results)}
-    return "\n\n".join([*parts, f"The code is that of {' and '.join(sorted(commits.values()))}."])
+    return "\n\n".join(parts)
 
 
 def paired(seeds: Sequence[int], runs: Mapping[str, Sequence[Row]]) -> str:

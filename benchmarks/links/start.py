@@ -2,7 +2,7 @@
 
     sudo python benchmarks/links/start.py [--rate 50mbit] [--repeats 5]
 
-Two hosts of `netns.py` run the README's `examples/plain_ddp.py`, with one more line that notes the
+Two hosts of `netns.py` run `examples/plain_ddp.py`, with one more line that notes the
 time after its first step. The first host has been waiting for some seconds under both launchers.
 The launchers take turns, after one run each that fills the caches and compiles the kernels.
 

@@ -6,7 +6,8 @@
 They run in a folder with examples/ and the files of `thinwire reproduce --examples`. A command that
 invites another PC runs on a host in a network namespace, and a second one joins at 100 Mbit/s. Its
 lines are stored too. tools/readme.py draws and quotes the stored lines in the README, and
-tests/test_readme.py holds its other figures to them. Commands in --out are not repeated.
+tests/test_readme.py holds the figures of docs/papers.md to them.
+Commands in --out are not repeated.
 
 `make bench` leaves this script out: its runs are stored.
 """
@@ -15,6 +16,7 @@ from __future__ import annotations
 
 import argparse
 import functools
+import json
 import os
 import re
 import shlex
@@ -31,18 +33,24 @@ from common._code import ROOT, measured_code
 from common._hosts import await_end, invitation_in
 from common._stored_rows import Row, StoredRows
 from common.netns import Lab
+from thinwire._base.allocator import variables_to_keep_memory
 
 RESULTS = ROOT / "benchmarks/results/readme_commands.jsonl"
 LAST_LINES = 30
+DEMO, NUM_DEMOS = "thinwire demo run", 3
 INVITATION = re.compile(r"(?<=thinwire join )(tw\S{6})\S+")
 """Only its beginning is stored."""
 
 
 def commands() -> list[str]:
-    """Those of the shell blocks, and those in the last column of a table. `run` adds the joiner."""
+    """Those of the shell blocks, also at the top of docs/papers.md, and those in the last column of
+    a table. `run` adds the joiner."""
     readme = (ROOT / "README.md").read_text("utf-8")
-    lines = re.findall(r"(?m)^(thinwire (?!join)[a-z].*?)(?: +#.*)?$", readme)
-    return lines + re.findall(r"(?m)^\|.* `((?:thinwire|python) .*)` \|$", readme)
+    papers = (ROOT / "docs/papers.md").read_text("utf-8").partition("\n## ")[0]
+    typed = r"(?m)^((?:thinwire (?!join)[a-z]|python examples/).*?)(?: +#.*)?$"
+    return re.findall(typed, readme + papers) + re.findall(
+        r"(?m)^\|.* `((?:thinwire|python) .*)` \|$", readme
+    )
 
 
 def run(command: str, folder: Path, env: dict[str, str]) -> Row:
@@ -52,9 +60,12 @@ def run(command: str, folder: Path, env: dict[str, str]) -> Row:
     joiner: Row = {}
     with log.open("w") as output, joiner_log.open("w") as joiner_output:
         options = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output, "env": env}
-        if "--hosts" in words or (words[1] == "share" and "--devices" not in words):
-            # Each host gets a core, as if it were a PC.
-            cores = [["taskset", "-c", str(core)] for core in sorted(os.sched_getaffinity(0))]
+        # Each host gets a core, as if it were a PC.
+        cores = [["taskset", "-c", str(core)] for core in sorted(os.sched_getaffinity(0))]
+        if command.startswith("python examples/"):
+            options["env"] = env | variables_to_keep_memory()  # as the ranks of `run` have
+            await_end([subprocess.Popen([*cores[0], *words], cwd=folder, **options)], log)
+        elif "--hosts" in words or (words[1] == "share" and "--devices" not in words):
             with Lab(2, "100mbit") as lab, tempfile.TemporaryDirectory() as other:
                 first = lab.start_on(0, [*cores[0], *words], cwd=folder, **options)
                 join = ["thinwire", "join", invitation_in(log, first), "--yes"]
@@ -68,7 +79,12 @@ def run(command: str, folder: Path, env: dict[str, str]) -> Row:
     lines = lines_of(log, folder)
     if not joiner:  # the picture of both terminals also needs their first lines
         lines = lines[-LAST_LINES:]
-    return measured_code() | {"seconds": seconds, "lines": lines} | joiner
+    result = measured_code() | {"seconds": seconds, "lines": lines} | joiner
+    if command == DEMO:
+        files = max(folder.glob("runs/demo-*")).glob("*-losses.json")
+        losses = {file.name.partition("-")[0]: json.loads(file.read_bytes()) for file in files}
+        result["evaluations"] = {stem: losses[stem]["evaluations"] for stem in sorted(losses)}
+    return result
 
 
 def lines_of(log: Path, folder: Path) -> list[str]:
@@ -100,6 +116,8 @@ def main() -> None:
         for command in chosen:
             result = rows.get({"command": command}, functools.partial(run, command, folder, env))
             print(f"{result['seconds']:4} s  {command}", flush=True)
+        while DEMO in chosen and len(rows.of_latest_code({"command": DEMO})) < NUM_DEMOS:
+            rows.add({"command": DEMO}, run(DEMO, folder, env))
 
 
 if __name__ == "__main__":

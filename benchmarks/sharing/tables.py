@@ -239,22 +239,6 @@ TABLES = {
 }
 
 
-def readme_table() -> str:
-    """The best and the worst of the long programs, the worst short script, and both medians."""
-    long, short = TABLES["long"], TABLES["short"]
-
-    def ranked(table: Table) -> list[tuple[str, Rounds]]:
-        return sorted(table.measured(), key=lambda case: median(speed_ups(case[1], "share")))
-
-    (worst, *_, best), (loser, *_) = ranked(long), ranked(short)
-    cases = {"the best long run": best, "the worst long run": worst, "the worst short run": loser}
-    rows = [next(_headline(f"{why}: {name}", rounds)) for why, (name, rounds) in cases.items()]
-    return (
-        f"The median speed-up is **{median(long.medians()):.2f}** in the long runs, and "
-        f"{median(short.medians()):.2f} in the short ones.\n\n{markdown(rows)}"
-    )
-
-
 def filled(page: str) -> str:
     """A page with its tables written anew."""
 

@@ -15,12 +15,12 @@ def test_ddp_crosses_the_link_and_takes_the_steps_of_one_host(pc):
     a.ends_with(0, "`thinwire demo` shows `share`")
     alone, ddp, default = (
         json.loads((a.folder / f"demo/{name}-losses.json").read_text())
-        for name in ("python", "ddp", "default")
+        for name in ("python", "ddp", "thinwire")
     )
     # The demo gives DDP the final loss of one host, on this ground.
     assert ddp["test_loss"] == pytest.approx(alone["evaluations"][1]["loss"], rel=1e-4)
     assert default["evaluations"][-1]["step"] == alone["evaluations"][-1]["step"]
-    assert re.search(rf"\ndefault .* s +{default['test_loss']:.4f}\n", a.output)
+    assert re.search(rf"\nthinwire .* s +{default['test_loss']:.4f}\n", a.output)
     page = (a.folder / "demo/report.html").read_text()
     traffic = parse_size(re.search(r"DDP: ([\d.]+ \w+) a step", page)[1])
     assert traffic >= 2 * 4 * alone["num_weights"]

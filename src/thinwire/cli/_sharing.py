@@ -238,7 +238,7 @@ def demo_run(
 
         thinwire demo run --method ashl
 
-    One DDP script trains on one host, and then on two hosts under DDP and under the default of
+    One DDP script trains on one host, and then on two hosts under DDP and under
     `thinwire run`. Each host is one core of this PC. The second is slowed to two thirds, and the
     link between them has a limited rate. The demo prints each time and held-out loss, and writes a
     report with their curves. It needs no root, no GPU and no download.

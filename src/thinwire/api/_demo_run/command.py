@@ -64,8 +64,8 @@ def run_demo(seconds: float, out: Path | None, methods: Sequence[str], say: Say)
     ddp = _row_of_two_hosts(training, ["--method", "ddp"], setting)
     ddp = replace(ddp, extrapolated=extrapolate(ddp.measured, alone.measured))
 
-    say(f"\n3 of {total}: all steps on two hosts, under the default of thinwire run")
-    default = _row_of_two_hosts(_training("default", "default", setting, folder), [], setting)
+    say(f"\n3 of {total}: all steps on two hosts, under thinwire run")
+    default = _row_of_two_hosts(_training("thinwire", "thinwire", setting, folder), [], setting)
 
     rows = []
     failed = []

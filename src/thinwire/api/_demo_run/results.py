@@ -112,7 +112,7 @@ class Demo:
         gap = 100 * (end.loss / self.ddp.end.loss - 1)
         side = "above" if gap >= 0 else "below"
         return (
-            f"The default was {_speed(end.time, self.ddp.end.time)} DDP, and "
+            f"thinwire was {_speed(end.time, self.ddp.end.time)} DDP, and "
             f"{_speed(end.time, self.alone.end.time)} one host. "
             f"Its held-out loss is {abs(gap):.1f} % {side} DDP's."
         )
