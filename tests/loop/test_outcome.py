@@ -42,12 +42,13 @@ def test_the_gain_is_over_the_fastest_host_whichever_rank_it_has():
     summary = summarize(hosts)
     assert (summary.seconds, summary.seconds_alone) == (100, 150)
     assert summary.verdict == (
-        "2 hosts trained for 100 s, and b alone would take at most about 2 min 30 s for the same "
-        "samples, 20 in a step. The speed-up is at most 1.50×."
+        "2 hosts trained for 100 s, and b alone would take at most about 2 min 30 s at this "
+        "global batch. The speed-up is at most 1.50×."
     )
     assert summary.details == (
         "The ranks trained on 15 samples a second. "
-        "The ranks' shares of the samples were 33 % and 67 %. 2 MB were sent."
+        "The ranks' shares of the samples were 33 % and 67 %. 2 MB were sent. "
+        "The global batch had 20 samples."
     )
 
 
@@ -60,7 +61,9 @@ def test_steps_of_which_thinwire_takes_a_good_part_give_no_speed_up():
 def test_more_samples_are_not_passed_off_as_saved_time():
     hosts = [Host(name, [rank(40, 1, 45)]) for name in "ab"]
     fixed = closing_line(hosts, same_samples=False)
-    assert "no time: a alone would take at most about 40 s for these steps, and 80 s with" in fixed
+    assert "saved no time: a alone would take at most about 40 s." in fixed
+    details = summarize(hosts, same_samples=False).details
+    assert "With all 800 samples, a alone would take at most about 80 s." in details
     assert "×" not in fixed
     assert "only if the script takes fewer steps" in summarize(hosts, same_samples=None).details
 
@@ -77,14 +80,22 @@ def test_a_warm_up_is_paid_once_by_a_host_alone():
 
 def test_the_ranks_of_a_host_add_up():
     hosts = [Host("a", [rank(100, 1, 100)] * 2), Host("b", [rank(100, 1, 100)])]
-    assert "a alone would take at most about 2 min 30 s for the same" in closing_line(hosts)
+    assert "a alone would take at most about 2 min 30 s at this" in closing_line(hosts)
 
 
 def test_a_host_that_did_not_help_is_named():
     hosts = [Host("a", [rank(100, 1, 400)]), Host("b", [rank(100, 4, 400)])]
-    assert "0.50×. b did not help: a would be done sooner alone, and lost 75 %" in closing_line(
-        hosts
-    )
+    summary = summarize(hosts)
+    assert summary.verdict.endswith("0.50×. b did not help.")
+    assert "a lost 75 % of its time to exchanges" in summary.details
+
+
+@pytest.mark.parametrize("same_samples", [True, False])
+@pytest.mark.parametrize("elapsed", [1500, 2500, 4000], ids=["helps", "may not", "does not"])
+def test_a_summary_fits_three_lines_of_100_columns(elapsed, same_samples):
+    hosts = [Host(name, [rank(1507, 1, elapsed + 7)]) for name in ("gaming-desktop", "old-laptop")]
+    verdict = closing_line(hosts, same_samples=same_samples, ddps_exchanges=9000.0)
+    assert len(f"thinwire: {verdict} Report: runs/run-20260101-120000/report.html") <= 300
 
 
 def test_a_bound_that_leaves_the_speed_up_in_doubt_says_so():
@@ -112,7 +123,7 @@ def test_the_optimizer_counts_once_for_each_global_batch(steps):
     summary = summarize([Host(name, [own]) for name, own in zip("ab", ranks, strict=True)])
     passes = 202 * 101 / steps[0]
     assert summary.seconds_alone == pytest.approx(passes + 100 * 3)
-    assert "20 in a step" in summary.verdict
+    assert "The global batch had 20 samples" in summary.details
     assert "With more steps of 10 samples, a alone would take at most about" in summary.details
 
 

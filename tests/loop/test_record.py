@@ -59,6 +59,27 @@ def test_a_record_holds_every_tenth_step_with_its_own_loss(tmp_path: Path):
     assert run.start.num_params == 10
 
 
+def test_the_mean_losses_hold_every_step_in_ever_longer_stretches(tmp_path: Path):
+    train(301, record=tmp_path)
+    lines = read_record(tmp_path).runs[0].mean_losses
+    steps = [*range(1, 129), *range(130, 257, 2), *range(260, 301, 4), 301]
+    assert [line.step for line in lines] == steps
+    for before, line in zip([0, *steps], lines, strict=False):
+        assert (line.samples, line.loss) == (8 * (line.step - before), (before + 1 + line.step) / 2)
+
+
+def test_a_steps_batches_count_by_their_samples_unless_their_loss_overflows(tmp_path: Path):
+    model = network()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with tw.distribute(model, optimizer, record=tmp_path):
+        for samples, loss in [(6, 1.0), (2, 5.0), (3, math.inf)]:
+            model(torch.ones(samples, 4)).square().mean().backward()
+            tw.log(loss=loss)
+        optimizer.step()
+    (line,) = read_record(tmp_path).runs[0].mean_losses
+    assert (line.samples, line.loss) == (8, 2.0)
+
+
 def test_a_loss_that_is_logged_before_the_step_is_that_steps(tmp_path: Path):
     model = network()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

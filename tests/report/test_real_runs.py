@@ -46,6 +46,30 @@ def test_the_page_of_a_script_has_the_loss_and_no_internal_names(make_run, make_
     assert not re.findall("|".join([*logged, "Note from", ">verb<"]), page)
 
 
+@pytest.mark.parametrize(
+    ("waits", "words"),
+    [
+        ((6.0, 0.5), "n0 waited for 60 % of its time, mostly for n1"),
+        ((4.0, 5.0), "they waited mostly for the link"),
+        ((0.2, 0.5), "No rank waited for more than 5.0 %"),
+    ],
+)
+def test_the_page_opens_with_the_time_the_gain_and_the_waits(make_run, make_record, waits, words):
+    phases = [{"compute": 10 - wait, "wait": wait} for wait in waits]
+    times = {"training_time": 10.0, "time_alone": 15.0, "time_ddp": 40.0, "speedup": 1.5}
+    record = make_record(
+        make_run("auto", outcome=OUTCOME, phases=phases, fastest_host="b", **times)
+    )
+    page = report_html(record, compare(record))
+    order = ["<b>10 s<", "≤ 1.50×", "b alone<", "at most 15 s", "40 s or more", words, "<h2>Curves"]
+    assert re.search("(?s)" + ".*".join(order), page)
+
+
+def test_the_page_states_no_speed_up_that_the_summary_withholds(make_run, make_record):
+    record = make_record(make_run("auto", outcome=OUTCOME, training_time=10.0, time_alone=15.0))
+    assert not re.findall("speed-up|hosts gained", report_html(record, compare(record)))
+
+
 def test_ten_methods_get_ten_colours(make_run, make_record):
     record = make_record(make_run("ddp"))
     page = report_html(record, compare(record))

@@ -12,17 +12,26 @@ from thinwire.errors import InputError
 from thinwire.share._record import PAGE, RECORD, SharedRun
 
 
+def read_shared_run(folder: Path) -> SharedRun:
+    """The record in a run's folder.
+
+    Raises:
+        InputError: It can't be read.
+    """
+    file = folder / RECORD
+    try:
+        return msgspec.convert(json.loads(file.read_bytes()), SharedRun)
+    except (OSError, ValueError, msgspec.ValidationError) as error:
+        raise InputError(f"{file} is no record of thinwire share: {error}") from None
+
+
 def report_shared_run(folder: Path) -> list[str]:
     """Write a stored run's page again. Returns the lines to print.
 
     Raises:
         InputError: The record can't be read, or the folder can't be written.
     """
-    file = folder / RECORD
-    try:
-        run = msgspec.convert(json.loads(file.read_bytes()), SharedRun)
-    except (OSError, ValueError, msgspec.ValidationError) as error:
-        raise InputError(f"{file} is no record of thinwire share: {error}") from None
+    run = read_shared_run(folder)
     page = folder / PAGE
     # An earlier release's page has a chart and lines that its record lacks.
     if run.stretches or not page.exists():

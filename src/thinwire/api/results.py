@@ -97,7 +97,7 @@ class RunResult(AbstractResult):
 
     def evaluations(self) -> DataFrame:
         """Every test of every run as a pandas DataFrame: step, time, accuracy, loss."""
-        return _frame(_rows(curves_csv(self.record)))
+        return _frame(_rows(curves_csv(self.record, with_training=False)))
 
     def plot(self, metric: str | None = None, x: str = "time") -> Figure:
         """A learning curve for each method.

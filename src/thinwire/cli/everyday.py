@@ -70,7 +70,9 @@ def given_settings(set_: list[str], config: Path | None) -> dict[str, Any]:
 
 
 def report(
-    folder: Annotated[Path, typer.Argument(help="A run folder, or a file in it.")],
+    folder: Annotated[
+        Path | None, typer.Argument(help="A run folder, or a file in it. Default: list the runs.")
+    ] = None,
     target: TargetOption = "",
     phases: Annotated[
         bool | None,
@@ -83,13 +85,28 @@ def report(
 ) -> int:
     """Print the table of an earlier run and write its HTML report, or compare several runs.
 
+    Without a folder, it lists the runs here, also those that are still training.
+
     thinwire report runs/compare-20260101-120000 --target 0.9
 
     thinwire report runs/ddp runs/ashl
     """
+    from thinwire.api._runs_here import is_run_folder, list_runs
     from thinwire.report import render
     from thinwire.report.target import target_meaning
 
+    is_run = folder is not None and (bool(others) or is_run_folder(folder))
+    if not is_run and (runs := list_runs(folder or Path())) is not None:
+        if target or phases is not None:
+            raise InputError(
+                "--target and --phases need a run's folder; `thinwire report` lists them"
+            )
+        page().print(runs)
+        page().print("\nFor a run's report, type: thinwire report FOLDER")
+        return 0
+    if folder is None:
+        page().print("There are no runs here. `thinwire run` and `share` put theirs into ./runs.")
+        return 0
     folder, *others = (x.parent if x.is_file() else x for x in [folder, *(others or ())])
     if not others and (folder / "share.json").is_file():
         from thinwire.api._shared_report import report_shared_run

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
@@ -101,6 +102,11 @@ def _energy_cell(row: MethodSummary) -> Cell:
     return Cell(mark + energy_words(_mean(row.energy)))
 
 
+def _loss_cell(row: MethodSummary) -> Cell:
+    has_noise = row.final_loss is not None and 0 < row.loss_noise < math.inf
+    return Cell(loss_words(_mean(row.final_loss)), f"± {row.loss_noise:.2g}" if has_noise else "")
+
+
 def _mean(spread: Spread | None) -> float | None:
     return spread.mean if spread else None
 
@@ -113,10 +119,11 @@ FINAL_LOSS = Column(
     key="final_loss",
     title="final loss",
     heading="final loss",
-    meaning="the loss that the target refers to at the end of training",
+    meaning="the last test loss, or without one the mean training loss of the last tenth, ± twice "
+    "its standard error",
     over_seeds=", mean over the seeds",
     value=lambda row: _mean(row.final_loss),
-    cell=lambda row: Cell(loss_words(_mean(row.final_loss))),
+    cell=_loss_cell,
 )
 
 COLUMNS = (
@@ -216,8 +223,7 @@ def columns_of(comparison: Comparison) -> list[Column]:
     if comparison.by_loss:
         columns = (FINAL_LOSS, *(each for each in COLUMNS if each.key != "best_accuracy"))
     elif comparison.target is None:  # as in a script's single run
-        meaning = "the last test loss, or without one the mean training loss of the last tenth"
-        columns = (replace(FINAL_LOSS, meaning=meaning), *COLUMNS)
+        columns = (FINAL_LOSS, *COLUMNS)
     if any(len(row.seeds) > 1 for row in comparison.rows):
         columns = [
             replace(column, meaning=column.meaning + column.over_seeds) for column in columns
@@ -238,13 +244,26 @@ def best_rows(column: Column, comparison: Comparison) -> list[str]:
     if not column.ranked or len(values) < 2:
         return []
     if column.key.startswith(("time_to", "speedup")):
-        return [row.label for row in comparison.leaders]
+        return [row.label for row in comparison.leaders] if comparison.chosen else []
+    if column.key == "final_loss" and any(row.loss_noise or row.may_flatter for row in rows):
+        return _lowest_training_losses([row for row in rows if row.label in values], values)
     if column.key == "energy" and len({row.energy_source for row in rows if row.energy}) > 1:
         return []  # an estimate doesn't beat a measurement
     best = (max if column.largest else min)(values.values())
     texts = {label: column.cell(comparison.row(label)).text for label in values}
     shown = {texts[label] for label, value in values.items() if value == best}
     return [label for label in values if texts[label] in shown]
+
+
+def _lowest_training_losses(rows: list[MethodSummary], losses: dict[str, float]) -> list[str]:
+    """Those within the noise of the lowest, if some other is not. Local steps earn no mark."""
+    lowest = min(rows, key=lambda row: losses[row.label])
+    near = [
+        row
+        for row in rows
+        if losses[row.label] - losses[lowest.label] <= math.hypot(row.loss_noise, lowest.loss_noise)
+    ]
+    return [row.label for row in near if not row.may_flatter] if len(near) < len(rows) else []
 
 
 def recommended(comparison: Comparison) -> MethodSummary | None:
@@ -333,7 +352,7 @@ def _width(grid: list[list[Text]]) -> int:
 def _text(column: Column, row: MethodSummary, best: bool, ranges: bool) -> Text:
     cell = column.cell(row)
     text = cell.text
-    if cell.note and column.key.endswith("accuracy"):
+    if cell.note and (column.key.endswith("accuracy") or (ranges and column.key == "final_loss")):
         text = f"{text} {cell.note}"
     elif cell.note and ranges:
         text = f"{text} ({cell.note})"

@@ -15,6 +15,9 @@ The rules, the same on every surface:
 * A tie: the seeds' ranges overlap, or the medians differ by at most 2 %.
 * Of the methods that no other clearly beats, the simplest is chosen: one machine, then plain DDP,
   then the soonest.
+* A training loss is noisy, so with one seed two methods also tie if noise could swap their order.
+  Such a tie with a baseline gives no choice, and neither does a lead by local steps, which can
+  flatter a training loss.
 """
 
 from __future__ import annotations
@@ -36,6 +39,7 @@ from thinwire.report.target import (
     parse_target,
     target_of,
 )
+from thinwire.report.training_loss import has_local_steps, shares_noise
 
 __all__ = [
     "BASELINES",
@@ -101,6 +105,10 @@ class MethodSummary:
             where seeds differ, `energy` is of the first of these alone. Empty without joules.
         duration: seconds of the whole run on its own clock; `wall`: of this machine's.
         phases: seconds of a step by phase, mean over workers and seeds; empty where not recorded.
+        loss_noise: by how much chance may have moved a single seed's final training loss.
+        time_range: the times to the target that this noise allows; None without such a loss.
+        twins: the labels of the runs with the same samples, against which noise cancels.
+        may_flatter: whether its loss is a training loss of local steps.
     """
 
     label: str
@@ -124,6 +132,10 @@ class MethodSummary:
     energy_source: str = ""
     final_loss: Spread | None = None
     kept: bool = True
+    loss_noise: float = 0.0
+    time_range: tuple[float, float] | None = None
+    twins: tuple[str, ...] = ()
+    may_flatter: bool = False
 
     @property
     def hits(self) -> int:
@@ -132,7 +144,16 @@ class MethodSummary:
 
     def ties(self, other: MethodSummary) -> bool:
         """Whether both reached the target, at times too close to call."""
-        return bool(self.time and other.time and tied(self.time, other.time))
+        if self.time is None or other.time is None:
+            return False
+        return tied(self.time, other.time) or self.is_within_noise(other)
+
+    def is_within_noise(self, other: MethodSummary) -> bool:
+        """Whether the noise of the training loss leaves open which was sooner at the target."""
+        own, others = self.time_range, other.time_range
+        if own is None or others is None or other.label in (self.label, *self.twins):
+            return False
+        return own[0] < others[1] and others[0] < own[1]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -176,11 +197,33 @@ class Comparison:
         return [row for i, row in upto if i in tie or row.label not in self.baselines.values()]
 
     @property
-    def chosen(self) -> MethodSummary | None:
-        """The row that the verdict recommends; None if no row is ranked."""
+    def favourite(self) -> MethodSummary | None:
+        """The simplest of the leaders, or the soonest; None if no row is ranked."""
         leaders = {row.label: row for row in self.leaders}
-        order = [self.baselines.get("alone"), self.baselines.get(self.dense), *leaders]
+        others = sorted(leaders, key=lambda label: leaders[label].may_flatter)
+        order = [self.baselines.get("alone"), self.baselines.get(self.dense), *others]
         return next((leaders[label] for label in order if label in leaders), None)
+
+    @property
+    def undecided(self) -> list[MethodSummary]:
+        """The rows that noise doesn't tell from the favourite, where that matters to the choice:
+        between two methods that both beat a baseline, it doesn't."""
+        favourite, baselines = self.favourite, self.baselines.values()
+        if favourite is None:
+            return []
+        rivals = [row for row in self.rows if row.kept or row.time is None]
+        rivals = [row for row in rivals if favourite.is_within_noise(row)]
+        if not baselines or favourite.label in baselines:
+            return rivals
+        return [row for row in rivals if row.label in baselines]
+
+    @property
+    def chosen(self) -> MethodSummary | None:
+        """The row that the verdict recommends; None if none is ranked, or the lead is in doubt."""
+        favourite = self.favourite
+        if favourite is None or self.undecided or (favourite.may_flatter and len(self.rows) > 1):
+            return None
+        return favourite
 
     @property
     def by_loss(self) -> bool:
@@ -217,6 +260,10 @@ def compare(record: Record, target: str | float | None = None) -> Comparison:
     text = DEFAULT_TARGET if asked is None else str(asked)
     goal, metric = target_of(record, text), loss_metric(record)
     rows = {label: _row(label, runs, goal, metric) for label, runs in groups.items()}
+    singles = {label: runs[0] for label, runs in groups.items() if rows[label].time_range}
+    for label, run in singles.items():
+        twins = tuple(name for name, other in singles.items() if shares_noise(run, other))
+        rows[label] = replace(rows[label], twins=twins)
     baselines = {
         base: found for base in BASELINES if (found := _baseline(base, groups)) is not None
     }
@@ -262,6 +309,8 @@ def _row(label: str, runs: list[RunRecord], target: Target | None, metric: str) 
     times = tuple(time_to(run, target) for run in finished)
     hits = [time for time in times if time is not None]
     energy, energy_source = _energy([end for end in ended if end.joules])
+    is_by_loss = target is None or target.metric != "accuracy"
+    is_single = len(finished) == len(losses) == 1
     return MethodSummary(
         label=label,
         method=runs[0].start.method,
@@ -274,6 +323,9 @@ def _row(label: str, runs: list[RunRecord], target: Target | None, metric: str) 
         final=Spread.of([values[-1] for values in accuracies]),
         best=Spread.of([max(values) for values in accuracies]),
         final_loss=None if diverged else Spread.of([found.values[-1] for found in losses]),
+        loss_noise=losses[0].noise if is_single else 0.0,
+        time_range=target.crossing_range(good[0]) if target and is_single else None,
+        may_flatter=metric == "loss" and is_by_loss and any(map(has_local_steps, good)),
         times=times,
         time=Spread.of(hits) if hits and len(hits) == len(times) else None,
         speedup={},

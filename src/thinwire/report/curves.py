@@ -2,7 +2,7 @@
 
 Seeds are laid on one grid by linear interpolation, over the stretch that all of them cover; the
 band is their minimum and maximum. Training loss is noisy, so each run's is first averaged over
-workers and over up to 40 stretches holding the same number of steps.
+all ranks and over up to 40 stretches with about equally many samples.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import numpy as np
+
+from thinwire.report.training_loss import training_loss
 
 if TYPE_CHECKING:
     from thinwire.report.reader import Record, RunRecord
@@ -164,7 +166,30 @@ def _sent_by_rank(run: RunRecord) -> dict[int, tuple[list[float], list[float]]]:
     return traces
 
 
+def mean_loss_points(
+    run: RunRecord, axis: str, rank: int | None = None
+) -> tuple[np.ndarray, np.ndarray]:
+    """The curve of a run that has mean losses, or of one of its ranks."""
+    loss = training_loss(run, rank).finite()
+    x = loss.steps if axis == "steps" else loss.times
+    if axis == "bytes":
+        times, sent = _sent_by_rank(run).get(0, ([0.0], [0.0]))
+        x = np.interp(loss.times, times, sent)
+    if not len(x) or x[0] == x[-1]:
+        return x[-1:], loss.values[-1:]
+    middles = np.cumsum(loss.weights) - loss.weights / 2
+    stretches = (_STRETCHES * middles / loss.weights.sum()).astype(int)
+    _, stretch = np.unique(stretches, return_inverse=True)
+    weights = np.bincount(stretch, loss.weights)
+    return (
+        np.bincount(stretch, loss.weights * x) / weights,
+        np.bincount(stretch, loss.weights * loss.values) / weights,
+    )
+
+
 def _loss_points(run: RunRecord, axis: str) -> tuple[np.ndarray, np.ndarray]:
+    if run.mean_losses:
+        return mean_loss_points(run, axis)
     y = np.array([line.loss for line in run.steps])
     if axis == "time":
         x = np.array([line.time for line in run.steps])

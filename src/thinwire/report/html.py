@@ -26,14 +26,16 @@ from thinwire.report.charts import (
 )
 from thinwire.report.columns import columns_of, page_table, recommended, recorded_phases
 from thinwire.report.compare import Comparison
-from thinwire.report.curves import AXES, METRICS, Curve, curves_of
+from thinwire.report.curves import AXES, METRICS, Curve, curves_of, mean_loss_points
 from thinwire.report.gantt import MAX_ROWS, gantt
+from thinwire.report.overview import overview, rank_names
 from thinwire.report.pages import fill
 from thinwire.report.profiles import marks_of, profile_tables, split_name
 from thinwire.report.reader import Record, RunRecord
 from thinwire.report.record import Run
 from thinwire.report.replay import replay
 from thinwire.report.sample import samples_of
+from thinwire.report.target import loss_metric
 from thinwire.report.topology import cluster_of, slowness, topology
 from thinwire.report.verdict import cautions, remarks, verdict
 from thinwire.report.words import METRIC_NAMES
@@ -69,12 +71,16 @@ def report_html(record: Record, comparison: Comparison) -> str:
     steps, phases = recorded_phases(comparison)
     notices = list(cautions(record))
     if unfinished := sum(run.status not in ("ok", "failed") for run in record.runs):
-        count = f"{unfinished} of {len(record.runs)} runs begun did not end"
+        count = f"{unfinished} of {len(record.runs)} runs begun "
+        count += "are still training" if record.is_live else "did not end"
         notices.insert(
             0, f"This record is incomplete: {count}. What follows is about the finished ones."
         )
     headline, lead = _headline(comparison)
     marks = list(marks_of(record.runs[0])) if len(record.runs) == 1 else []
+    top = None
+    if comparison.outcome and len(record.runs) == 1:
+        top = overview(record.runs[0], comparison.rows[0], loss_metric(record))
     return record_page(
         "report.html",
         record,
@@ -82,6 +88,7 @@ def report_html(record: Record, comparison: Comparison) -> str:
         title=_title(comparison),
         verdict=headline,
         lead=lead,
+        overview=top,
         facts=_facts(record, comparison),
         notices=notices,
         swatches={label: svg.swatch(style) for label, style in styles.items()},
@@ -130,10 +137,12 @@ def record_page(template: str, record: Record, **values: Any) -> str:
 
 
 def _headline(comparison: Comparison) -> tuple[str, str]:
-    """The verdict, and what follows it. Of a script's summary, it is only the first sentence."""
-    if not comparison.outcome:
-        return verdict(comparison), ""
-    first, *rest = re.split(r"(?<=\.) ", comparison.outcome, maxsplit=1)
+    """The verdict, and what follows it. Of a script's summary, or of the reasons for no verdict, it
+    is only the first sentence."""
+    text = verdict(comparison)
+    if not comparison.outcome and comparison.chosen is comparison.favourite:
+        return text, ""
+    first, *rest = re.split(r"(?<=\.) ", text, maxsplit=1)
     return first, " ".join(rest)
 
 
@@ -286,7 +295,15 @@ def _logged_of(run: RunRecord) -> dict[str, dict[str, list[tuple[float, float]]]
             about, name = split_name(key)
             if math.isfinite(value):
                 found.setdefault(name, {}).setdefault(about or who, []).append((line.time, value))
-    if "loss" in found:  # the other workers log theirs as a value, and worker 0 with its step
+    if run.mean_losses:  # single batches would show little but noise
+        found.pop("loss", None)
+        ranks = sorted({line.rank for line in run.mean_losses})
+        for rank in ranks if len(ranks) > 1 else ():
+            x, y = mean_loss_points(run, "time", rank)
+            if len(x):
+                curves = found.setdefault("training loss of each rank", {})
+                curves[rank_names(run)[rank]] = list(zip(x.tolist(), y.tolist(), strict=True))
+    elif "loss" in found:  # the other workers log theirs as a value, and worker 0 with its step
         for line in run.steps:
             if math.isfinite(line.loss):
                 found["loss"].setdefault(f"worker {line.rank}", []).append((line.time, line.loss))

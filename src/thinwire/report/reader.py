@@ -25,6 +25,7 @@ from thinwire.report.record import (
     Eval,
     Header,
     Line,
+    MeanLoss,
     Note,
     Run,
     Sample,
@@ -51,6 +52,7 @@ class RunRecord:
 
     start: Run
     steps: list[Step] = field(default_factory=list)
+    mean_losses: list[MeanLoss] = field(default_factory=list)
     values: list[Values] = field(default_factory=list)
     evals: list[Eval] = field(default_factory=list)
     spans: list[Span] = field(default_factory=list)
@@ -74,6 +76,12 @@ class RunRecord:
         last = [lines[-1].time for lines in (self.steps, self.evals) if lines]
         return max(last, default=0.0)
 
+    @property
+    def step(self) -> int:
+        """The steps that it is known to have taken."""
+        lines = [*self.steps[-1:], *self.mean_losses[-1:], *self.evals[-1:]]
+        return (self.end and self.end.steps) or max((line.step for line in lines), default=0)
+
 
 @dataclass(kw_only=True)
 class Record:
@@ -84,6 +92,7 @@ class Record:
         runs: one per label and seed, in the order in which they are to be shown.
         warnings: what was dropped, and where.
         superseded: how many earlier tries of a run were left out, because it was run again.
+        is_live: whether the runs without an end are known to be training still.
     """
 
     folder: Path
@@ -91,6 +100,7 @@ class Record:
     runs: list[RunRecord]
     warnings: list[str] = field(default_factory=list)
     superseded: int = 0
+    is_live: bool = False
 
     @property
     def header(self) -> Header:
@@ -261,6 +271,8 @@ def _wrong_schema(file: Path, number: int, schema: int) -> str:
 def _add(run: RunRecord, line: Line) -> None:
     if isinstance(line, Step):
         run.steps.append(line)
+    elif isinstance(line, MeanLoss):
+        run.mean_losses.append(line)
     elif isinstance(line, Values):
         run.values.append(line)
     elif isinstance(line, Eval):

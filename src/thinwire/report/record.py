@@ -67,6 +67,18 @@ class Step(msgspec.Struct, tag_field="kind", tag="step", kw_only=True):
     values: dict[str, float] = {}
 
 
+class MeanLoss(msgspec.Struct, tag_field="kind", tag="mean_loss", kw_only=True):
+    """The mean of all training losses of a script's rank since its last such line, up to and with
+    `step`. They are of so many `samples`. `local` says that the ranks took local steps."""
+
+    run: str
+    rank: int
+    step: int
+    samples: float
+    loss: float
+    local: bool = False
+
+
 class Values(msgspec.Struct, tag_field="kind", tag="values", kw_only=True):
     """What a method logged on a worker but 0, whose numbers are in its `Step` lines, or on a
     server, whose rank follows the workers'."""
@@ -205,7 +217,8 @@ class End(msgspec.Struct, tag_field="kind", tag="end", kw_only=True):
     joined as it went, and replaces `Run.nodes`. `outcome` is the summary of a script's run:
     whether the other hosts helped. Its figures are `training_time`, from the first forward pass to
     the last step, and `time_alone`, the most that the fastest host would take for the same steps.
-    Each is 0 where the summary lacks it.
+    `time_ddp` is the least that DDP would take, and `speedup` the bound on the speed-up over the
+    `fastest_host`. Each is 0 where the summary lacks it.
 
     `joules` is per node, of a real run per host; empty where nothing measures or states power.
     `energy_source` says whether a real run's are "measured" or "estimated", `sensors` has the
@@ -245,10 +258,25 @@ class End(msgspec.Struct, tag_field="kind", tag="end", kw_only=True):
     outcome: str = ""
     training_time: float = 0.0
     time_alone: float = 0.0
+    time_ddp: float = 0.0
+    fastest_host: str = ""
+    speedup: float = 0.0
 
 
 Line: TypeAlias = (
-    Header | Run | Step | Values | Eval | Span | Activity | Sample | Clients | Scores | Note | End
+    Header
+    | Run
+    | Step
+    | MeanLoss
+    | Values
+    | Eval
+    | Span
+    | Activity
+    | Sample
+    | Clients
+    | Scores
+    | Note
+    | End
 )
 
 

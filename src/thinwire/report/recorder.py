@@ -36,6 +36,18 @@ def part_name(part: int | None) -> str:
     return "record.jsonl" if part is None else f"record-{part}.jsonl"
 
 
+def is_being_written(folder: Path) -> bool:
+    """Whether a process has a part of this folder's record open, as a run does while it trains."""
+    for path in folder.glob("record*.jsonl"):
+        with contextlib.suppress(OSError), path.open("rb") as file:
+            try:
+                lock(file.fileno())
+            except BlockingIOError:
+                return True
+            unlock(file.fileno())
+    return False
+
+
 class Recorder:
     """Appends lines to one file of a run folder; use it as a context manager.
 

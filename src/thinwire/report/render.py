@@ -17,7 +17,13 @@ from thinwire._base.outputs import Outputs
 from thinwire._base.printing import page
 from thinwire.errors import InputError
 from thinwire.report._several import merged
-from thinwire.report.columns import columns_left_out, comparison_table, phases_table, recommended
+from thinwire.report.columns import (
+    columns_left_out,
+    columns_of,
+    comparison_table,
+    phases_table,
+    recommended,
+)
 from thinwire.report.compare import Comparison, compare
 from thinwire.report.federated import FederatedReport
 from thinwire.report.html import report_html
@@ -25,8 +31,9 @@ from thinwire.report.predicted import predicted_table
 from thinwire.report.private_page import move_private_files
 from thinwire.report.profiles import profile_tables
 from thinwire.report.reader import Record, read_record
+from thinwire.report.recorder import is_being_written
 from thinwire.report.sample import print_samples
-from thinwire.report.summary import curves_csv, summary_csv, summary_json
+from thinwire.report.summary import CURVES_HEADING, curves_csv, summary_csv, summary_json
 from thinwire.report.table import plain
 from thinwire.report.timeline import write_trace
 from thinwire.report.verdict import remarks, verdict
@@ -81,6 +88,8 @@ def render(
     record = merged([Path(x) for x in (folder, *others)]) if others else read_record(folder)
     if not record.runs:
         raise InputError(f"{record.folder} holds no run: it was stopped before the first began")
+    if not others and any(run.end is None for run in record.runs):
+        record.is_live = is_being_written(record.folder)
     comparison = compare(record, target)
     if clients := record.runs[0].clients:
         if target is not None or phases:
@@ -125,8 +134,9 @@ def _print(record: Record, comparison: Comparison, console: Console, phases: boo
     if told := remarks(comparison, record):
         console.print(Text(plain("\n".join(told), console)))
         console.print()
-    console.print(comparison_table(comparison, console))
-    console.print()
+    if columns_of(comparison):
+        console.print(comparison_table(comparison, console))
+        console.print()
     if caption := _caption(comparison):
         console.print(Text(plain(caption, console), style="dim"))
     if hidden := columns_left_out(comparison, console):
@@ -149,10 +159,9 @@ def _caption(comparison: Comparison) -> str:
     )
 
 
-def _has_report(folder: Path, curves: str) -> bool:
+def _has_report(folder: Path) -> bool:
     """Whether a report was made here. Users are free to delete its page."""
-    heading = curves.partition("\n")[0].strip()
-    for name, sign in (("report.html", "<title>thinwire"), ("curves.csv", heading)):
+    for name, sign in (("report.html", "<title>thinwire"), ("curves.csv", CURVES_HEADING)):
         with contextlib.suppress(OSError), (folder / name).open("rb") as file:
             if sign.encode() in file.read(_HEAD):
                 return True
@@ -161,7 +170,7 @@ def _has_report(folder: Path, curves: str) -> bool:
 
 def _write_all(record: Record, texts: dict[str, str], console: Console) -> list[Path]:
     folder = record.folder
-    outputs = Outputs("report", folder, "report", resumed=_has_report(folder, texts["curves.csv"]))
+    outputs = Outputs("report", folder, "report", resumed=_has_report(folder))
     outputs.check("report.html")
     foreign = dict(outputs.foreign(*texts, _TRACE))
     for name, why in foreign.items():

@@ -5,6 +5,7 @@ Numbers are SI and unrounded; what is missing is null or an empty cell, never ze
 
 from __future__ import annotations
 
+import math
 from dataclasses import asdict
 from typing import Any
 
@@ -15,10 +16,14 @@ from thinwire.report.columns import COLUMNS, FINAL_LOSS
 from thinwire.report.compare import Comparison, MethodSummary
 from thinwire.report.predicted import predicted_rows
 from thinwire.report.reader import Record
+from thinwire.report.training_loss import training_loss
 from thinwire.report.verdict import remarks, verdict
 from thinwire.report.workers import workers_json
 
 SCHEMA = 1
+
+CURVES_HEADING = "label,seed,run,status,step,time,samples,sent,accuracy,loss"
+"""How the `curves.csv` of every release begins."""
 
 
 def summary_json(record: Record, comparison: Comparison) -> str:
@@ -53,6 +58,7 @@ def _row(row: MethodSummary) -> dict[str, Any]:
         "final_accuracy": row.final,
         "best_accuracy": row.best,
         "final_loss": row.final_loss,
+        "final_loss_noise": row.loss_noise if 0 < row.loss_noise < math.inf else None,
         "kept": row.kept,
         "times_to_target": row.times,
         "time_to_target": row.time,
@@ -82,12 +88,19 @@ def summary_csv(comparison: Comparison) -> str:
     return csv_text(rows)
 
 
-def curves_csv(record: Record) -> str:
-    """Every evaluation of every run."""
-    rows: list[list[Any]] = [
-        ["label", "seed", "run", "status", "step", "time", "samples", "sent", "accuracy", "loss"]
-    ]
+def curves_csv(record: Record, with_training: bool = True) -> str:
+    """Every evaluation of every run. With `with_training` also a script's training loss, in rows
+    and a column of its own."""
+    rows: list[list[Any]] = [[*CURVES_HEADING.split(","), *["train_loss"] * with_training]]
     for run in record.runs:
         whose = [run.start.label, run.start.seed, run.start.run, run.status]
-        rows += [[*whose, x.step, x.time, x.samples, x.sent, x.accuracy, x.loss] for x in run.evals]
+        for x in run.evals:
+            numbers = [x.step, x.time, x.samples, x.sent, x.accuracy, x.loss]
+            rows.append([*whose, *numbers, *[None] * with_training])
+        if with_training and (run.mean_losses or not (run.evals or record.runs[0].clients)):
+            loss = training_loss(run).finite()
+            points = zip(
+                loss.steps.tolist(), loss.times.tolist(), loss.values.tolist(), strict=True
+            )
+            rows += [[*whose, int(step), time, *[None] * 4, value] for step, time, value in points]
     return csv_text(rows)

@@ -5,12 +5,13 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
 from thinwire.errors import InputError, nearest
 from thinwire.report.reader import Record, RunRecord
+from thinwire.report.training_loss import running_mean, standard_error, training_loss
 from thinwire.report.words import METRIC_NAMES, accuracy_words, loss_words
 
 DEFAULT_TARGET = "97%"
@@ -21,6 +22,9 @@ _LOSS_SLACK = 0.02
 
 _WINDOW = 0.1
 """Share of a run's training losses that are averaged, so that one easy batch reaches no target."""
+
+_ERRORS = 2.0
+"""The noise of a training loss is so many standard errors."""
 
 _ROUNDING = 1e-9
 """Rounding in a relative target must not make the baseline miss its own value."""
@@ -71,6 +75,18 @@ class Target:
             before, short = time, -margin
         return None
 
+    def crossing_range(self, run: RunRecord) -> tuple[float, float] | None:
+        """The earliest and the latest time at which the true training loss may have reached the
+        target, given its noise. The latest may be infinite. None if it surely hasn't."""
+        losses = losses_of(run, self.metric) if self.metric == "loss" else None
+        if losses is None or losses.diverged or run.status != "ok":
+            return None
+        if math.isinf(losses.noise):
+            return 0.0, math.inf
+        earliest = replace(self, loss=self.loss + losses.noise).crossing(run)
+        latest = replace(self, loss=self.loss - losses.noise).crossing(run)
+        return earliest and (earliest[1], latest[1] if latest else math.inf)
+
     def kept_by(self, runs: list[RunRecord]) -> bool:
         """Whether these runs ended, on average, near the target or better."""
         if self.metric == "accuracy":
@@ -78,7 +94,8 @@ class Target:
             return sum(final - (self.accuracy - _ACCURACY_SLACK) for final in finals) >= 0
         found = [losses for run in runs if (losses := losses_of(run, self.metric))]
         above = sum(
-            x.values[-1] - self.loss - _LOSS_SLACK * abs(x.first - self.loss) for x in found
+            x.values[-1] - self.loss - max(_LOSS_SLACK * abs(x.first - self.loss), x.noise)
+            for x in found
         )
         return above <= 0 and not any(losses.diverged for losses in found)
 
@@ -97,12 +114,14 @@ class Losses:
         values: the test loss, or the mean of the training losses that came last, at each time.
         first: the first loss logged.
         diverged: whether the loss stopped being a number before the run ended.
+        noise: by how much chance may have moved the last value; 0 for a test loss.
     """
 
     times: list[float]
     values: list[float]
     first: float
     diverged: bool
+    noise: float = 0.0
 
 
 def loss_metric(record: Record) -> str:
@@ -113,21 +132,38 @@ def loss_metric(record: Record) -> str:
 
 def losses_of(run: RunRecord, metric: str) -> Losses | None:
     """The losses of a run by a `loss_metric`; None if it logged none."""
-    tested = metric == "test_loss"
-    lines = sorted(run.evals if tested else run.steps, key=lambda line: line.time)
-    known = [i for i, line in enumerate(lines) if math.isfinite(line.loss)]
-    if not known:
+    if metric == "test_loss":
+        lines = sorted(run.evals, key=lambda line: line.time)
+        known = [line for line in lines if math.isfinite(line.loss)]
+        if not known:
+            return None
+        return Losses(
+            times=[line.time for line in known],
+            values=[line.loss for line in known],
+            first=known[0].loss,
+            diverged=_has_diverged([line.loss for line in lines], 0),
+        )
+    points = training_loss(run)
+    loss = points.finite()
+    if not len(loss.values):
         return None
-    window = 1 if tested else math.ceil(_WINDOW * len(known))
-    sums = np.convolve([lines[i].loss for i in known], np.ones(window), "valid")
-    # NaN also stands for "not logged": only a gap longer than all before it is a divergence.
-    usual = int(np.diff([-1, *known]).max()) + (not tested)
+    window = _WINDOW * float(loss.weights.sum())
+    if not run.mean_losses:
+        window = math.ceil(window)  # whole batches
+    times, values = running_mean(loss, window)
     return Losses(
-        times=[lines[i].time for i in known[window - 1 :]],
-        values=(sums / window).tolist(),
-        first=lines[known[0]].loss,
-        diverged=len(lines) - known[-1] > usual,
+        times=times.tolist(),
+        values=values.tolist(),
+        first=float(loss.values[0]),
+        diverged=_has_diverged(points.values.tolist(), 1),
+        noise=_ERRORS * standard_error(loss.values, loss.weights, window),
     )
+
+
+def _has_diverged(losses: list[float], slack: int) -> bool:
+    """NaN also stands for "not logged": only a gap longer than all before it is a divergence."""
+    known = [i for i, loss in enumerate(losses) if math.isfinite(loss)]
+    return len(losses) - known[-1] > int(np.diff([-1, *known]).max()) + slack
 
 
 @dataclass(frozen=True)

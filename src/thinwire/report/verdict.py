@@ -7,12 +7,14 @@ machine by itself (`alone`).
 
 from __future__ import annotations
 
+import math
 import re
 import statistics
 
-from thinwire.report.compare import Comparison, MethodSummary, Spread, Target, tied
-from thinwire.report.reader import Record
-from thinwire.report.words import energy_words, join_words, sooner_words, time_words
+from thinwire.report.compare import Comparison, MethodSummary, Spread, Target
+from thinwire.report.reader import Record, RunRecord
+from thinwire.report.target import loss_metric
+from thinwire.report.words import energy_words, join_words, loss_words, sooner_words, time_words
 from thinwire.report.workers import lone_workers, unfelt_speeds
 
 _ACCURACY_LOSS = 0.01
@@ -31,12 +33,33 @@ def verdict(comparison: Comparison) -> str:
     if comparison.target is None:
         return _nothing_to_reach(comparison)
     chosen = comparison.chosen
+    if chosen is None and (favourite := comparison.favourite) is not None:
+        return _in_doubt(comparison, favourite)
     if chosen is None:
         return _nothing_reached(comparison, comparison.target)
     for base in ("alone", comparison.dense):
         if chosen.label == comparison.baselines.get(base):
             return _use_baseline(comparison, base, chosen)
     return _use_method(comparison, chosen)
+
+
+def _in_doubt(comparison: Comparison, row: MethodSummary) -> str:
+    """Of a lead by the training loss, which noise or local steps may have caused."""
+    advice = "Compare held-out losses instead"
+    if not comparison.undecided:
+        lead = _use_method(comparison, row, with_loss=False).removesuffix(".")
+        return f"No verdict: {lead}, but local steps can flatter a training loss. {advice}."
+    rows = [row, *comparison.undecided]
+    names = join_words([_name(comparison, each.label) for each in rows])
+    ends = [
+        f"{loss_words(each.final_loss.mean)} after {time_words(each.duration.mean)}"
+        for each in rows
+        if each.final_loss and each.duration
+    ]
+    return (
+        f"No verdict: the training loss is too noisy to rank {names}. They ended at "
+        f"{join_words(ends)}. {advice}, or train longer."
+    )
 
 
 def _nothing_to_reach(comparison: Comparison) -> str:
@@ -121,7 +144,7 @@ def _use_baseline(comparison: Comparison, base: str, row: MethodSummary) -> str:
     return f"{opening}: it reaches {comparison.target} {_joined(told)}{_loss(comparison, row)}."
 
 
-def _use_method(comparison: Comparison, row: MethodSummary) -> str:
+def _use_method(comparison: Comparison, row: MethodSummary, with_loss: bool = True) -> str:
     told = [
         _against(comparison, row, comparison.row(comparison.baselines[base]))
         for base in (comparison.dense, "alone")
@@ -134,9 +157,13 @@ def _use_method(comparison: Comparison, row: MethodSummary) -> str:
         if rest:
             told = [_against(comparison, row, rest[0])]
             named.append(rest[0])
-    ties = [each.label for each in comparison.leaders if each not in named]
-    tie = f"; {join_words(ties)} {'are' if ties[1:] else 'is'} about as fast" if ties else ""
-    return f"{row.label} reaches {comparison.target} {_joined(told)}{tie}{_loss(comparison, row)}."
+    others = [each for each in comparison.leaders if each not in named]
+    ties = join_words([each.label for each in others])
+    tie = f"; {ties} {'are' if others[1:] else 'is'} about as fast" if ties else ""
+    if any(row.is_within_noise(each) for each in others):
+        tie = f"; the loss is too noisy to rank it against {ties}"
+    loss = _loss(comparison, row) if with_loss else ""
+    return f"{row.label} reaches {comparison.target} {_joined(told)}{tie}{loss}."
 
 
 def _against(comparison: Comparison, row: MethodSummary, other: MethodSummary) -> str:
@@ -145,7 +172,7 @@ def _against(comparison: Comparison, row: MethodSummary, other: MethodSummary) -
         return f"; {name} did not keep it"
     if row.time is None or other.time is None:
         return f"; {name} did not reach it" + ("" if not other.hits else " on every seed")
-    if tied(row.time, other.time):
+    if row.ties(other):
         return f"about as soon as {name}"
     if row.time.median <= 0:
         return f"sooner than {name}"
@@ -163,10 +190,15 @@ def _joined(told: list[str]) -> str:
 
 def _loss(comparison: Comparison, row: MethodSummary) -> str:
     """Sooner at the target is not better at the end: a clear loss is said in the same sentence."""
+    if row.may_flatter:  # it is the only row
+        return ""
     finals = _finals(comparison)
-    own, (label, top) = finals[row.label], next(iter(finals.items()))
+    own = finals[row.label]
+    label, top = next(pair for pair in finals.items() if not comparison.row(pair[0]).may_flatter)
     gap, name = abs(top.mean - own.mean), _name(comparison, label)
     if top.low <= own.high and own.low <= top.high:
+        return ""
+    if comparison.by_loss and gap <= math.hypot(row.loss_noise, comparison.row(label).loss_noise):
         return ""
     target = abs(comparison.target.value) if comparison.target else 0.0
     if comparison.by_loss and gap >= _HIGHER_LOSS * max(abs(top.mean), target):
@@ -199,9 +231,9 @@ def remarks(comparison: Comparison, record: Record) -> list[str]:
         *_interval_remarks(comparison, record),
         *_target_remarks(comparison),
         *unfelt_speeds(record),
-        *_energy_remarks(comparison, record),
         *_failure_remarks(record),
         *_record_remarks(comparison, record),
+        *_energy_remarks(comparison, record),
     ]
 
 
@@ -216,10 +248,14 @@ def _tie_remarks(comparison: Comparison) -> list[str]:
     for group in (group for group in groups if len(group) > 1):
         close = all(row.time and row.time.count == 1 for row in group)
         why = "are within 2 %" if close else "overlap from seed to seed, or are within 2 %"
+        if any(one.is_within_noise(other) for one in group for other in group):
+            why = "differ by less than the noise of the training loss explains"
         names = join_words([row.label for row in group])
         told.append(f"Too close to call: {names}. Their times {why}.")
     if (chosen := comparison.chosen) and chosen is not comparison.ranked[0]:
-        told[0] += f" {chosen.label} is recommended because it is the simplest."
+        is_baseline = chosen.label in comparison.baselines.values()
+        reason = "it is the simplest" if is_baseline else "it takes no local steps"
+        told[0] += f" {chosen.label} is recommended because {reason}."
     return told
 
 
@@ -257,9 +293,14 @@ def _target_remarks(comparison: Comparison) -> list[str]:
             told.append(f"Not ranked: {row.label} reached the target but {end}.")
     if target.metric == "loss":
         told.append(
-            "Ranked by the logged training loss, a running mean over a tenth of the run. It can "
-            "flatter methods with local steps; a test accuracy is safer."
+            "Ranked by the training loss, as a running mean over a tenth of the run. A held-out "
+            "loss is safer: a script gives one by tw.log(test_loss=...)."
         )
+        if local := [row.label for row in comparison.rows if row.may_flatter]:
+            told.append(
+                f"With {join_words(local)}, a rank's training loss is that of its own weights, "
+                "which can be lower than that of the saved model."
+            )
     return told
 
 
@@ -290,6 +331,10 @@ def _failure_remarks(record: Record) -> list[str]:
             error = run.end.error.strip() if run.end else ""
             why = error.splitlines()[0] if error else "no reason recorded"
             told.append(f"Failed: {name}: {why.rstrip('.')}.")
+        elif run.end is None and record.is_live:
+            told.append(
+                f"Still training: {name}, at step {run.step:,} after {time_words(run.time)}."
+            )
         elif run.status != "ok":
             told.append(
                 f"Interrupted: {name}, after {time_words(run.time)} of its own time; "
@@ -304,11 +349,22 @@ def _record_remarks(comparison: Comparison, record: Record) -> list[str]:
     told = []
     if len(record.runs) > 1 and all(len(row.seeds) <= 1 for row in comparison.rows):
         told.append("One seed only: no spread is known, so small differences may be chance.")
+    if loss_metric(record) == "loss":
+        runs = [run for run in record.runs if _has_only_rank_0(run)]
+        if labels := list(dict.fromkeys(run.start.label for run in runs)):
+            told.append(f"The training loss of {join_words(labels)} is only that of rank 0.")
     told += _note_remarks(record)
     if record.superseded:
         told.append(f"Left out: {record.superseded} earlier tries of runs that were run again.")
     told += [f"Record: {warning}." for warning in record.warnings]
     return told
+
+
+def _has_only_rank_0(run: RunRecord) -> bool:
+    """The other ranks send their losses when a run ends well. Earlier releases kept none."""
+    lines = run.mean_losses or [line for line in run.steps if math.isfinite(line.loss)]
+    has_others = len(run.start.nodes) > 1 and run.start.method != "split"
+    return has_others and {line.rank for line in lines} == {0}
 
 
 def _note_remarks(record: Record) -> list[str]:

@@ -11,7 +11,7 @@ import msgspec
 
 from thinwire.errors import DeadlineError, DeadlockError, PeerDiedError, WorkerFailedError
 from thinwire.report.activity import activity_lines
-from thinwire.report.record import End, Eval, Header, Line, Note, Run, Span, Step, Values
+from thinwire.report.record import End, Eval, Header, Line, MeanLoss, Note, Run, Span, Step, Values
 from thinwire.report.recorder import Recorder, TrainingRecorder
 from thinwire.wire.meter import Meter
 
@@ -106,6 +106,12 @@ class RunWriter:
     def step(self, step: int, time: float, loss: float, **fields: Any) -> None:
         """Write rank 0's training loss, with further fields of `Step`."""
         self.write(Step(run=self.run, rank=0, step=step, time=time, loss=loss, **fields))
+
+    def mean_loss(self, rank: int, step: int, samples: float, loss: float, local: bool) -> None:
+        """Write a rank's training loss over a stretch of steps."""
+        self.write(
+            MeanLoss(run=self.run, rank=rank, step=step, samples=samples, loss=loss, local=local)
+        )
 
     def evaluation(self, step: int, time: float, **fields: Any) -> Eval:
         """Write a test result, with the other fields of `Eval`."""

@@ -22,6 +22,8 @@ from thinwire.loop.launch import current_launch
 from thinwire.loop.observer._calls import Forward, Kind
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
+from thinwire.loop.record._loss_means import LossMeans, Readback, Stretch
+from thinwire.loop.record._passes import StepPhases, UntrainedPasses
 from thinwire.methods import METHODS, Auto, Method
 from thinwire.wire.base import Comm
 from thinwire.wire.meter import Meter
@@ -34,6 +36,7 @@ HELD_OUT = ("test_loss", "val_loss", "eval_loss")
 """Names under which a logged number is the loss of an evaluation."""
 
 Values: TypeAlias = Mapping[str, float | torch.Tensor]
+WriteStep: TypeAlias = Callable[[dict[str, float]], None]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,6 +77,8 @@ class Training:
         is_scheduled: returns whether only a learning-rate schedule gives that length.
         servers: the byte meters of the parameter servers in this process.
         timed: whether thinwire sees the exchanges. It doesn't see those of a script's own hook.
+        is_local: returns whether the ranks take local steps now, each on weights of its own.
+        is_on_buckets: whether the method exchanges DDP's buckets, and so runs no program.
     """
 
     comm: Any
@@ -87,6 +92,8 @@ class Training:
     is_scheduled: Callable[[], bool] = lambda: False
     servers: Sequence[Meter] = ()
     timed: bool = True
+    is_local: Callable[[], bool] = lambda: False
+    is_on_buckets: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -98,12 +105,18 @@ class Summary:
         details: Further ones for the report and the log.
         seconds: The time that the training has taken; 0 if unknown.
         seconds_alone: The most that the fastest host would take for the same steps; 0 if unknown.
+        seconds_ddp: The least that DDP would take; 0 if unknown.
+        fastest_host: The name of that host, if there are several.
+        speedup: The bound that the verdict states; 0 if it states none.
     """
 
     verdict: str = ""
     details: str = ""
     seconds: float = 0.0
     seconds_alone: float = 0.0
+    seconds_ddp: float = 0.0
+    fastest_host: str = ""
+    speedup: float = 0.0
 
 
 def method_name(method: str | Method) -> str:
@@ -144,15 +157,22 @@ def _progress() -> bool:
 
 
 class Sink(ABC):
-    """Where the lines go."""
+    """Where the lines go.
+
+    Attributes:
+        may_lag: whether a step's line may come after later steps have been measured.
+    """
+
+    may_lag = True
 
     @abstractmethod
-    def measure(self, step: int, samples: int) -> None:
-        """A step that gets a line is over now, after so many samples of this rank."""
+    def measure(self, step: int, samples: int) -> WriteStep:
+        """A step that gets a line is over now, after so many samples of this rank. Returns the
+        function that writes the line, with what was logged for that step."""
 
     @abstractmethod
-    def step(self, values: dict[str, float]) -> None:
-        """What was logged for the step measured last, whose line is complete now."""
+    def mean_loss(self, stretch: Stretch, is_local: bool) -> None:
+        """This rank's training loss over some steps, which may have been local ones."""
 
     @abstractmethod
     def served(self, rank: int, step: int, values: dict[str, float]) -> None:
@@ -186,39 +206,56 @@ class Sink(ABC):
 class VirtualSink(Sink):
     """For a script on the virtual cluster: `thinwire run` keeps the record, in virtual time.
 
+    Of the other ranks than 0, it has only the mean losses.
+
     Args:
-        comm: rank 0's.
+        comm: this rank's.
     """
+
+    may_lag = False
 
     def __init__(self, comm: RemoteComm):
         self._comm = comm
+        self._losses: list[tuple[Stretch, bool]] = []
 
-    def measure(self, step: int, samples: int) -> None:
-        """See `Sink`."""
-        self._comm.log("measure", step, {})
+    def _log(self, kind: str, step: int, values: Mapping[str, float]) -> None:
+        if self._comm.rank == 0:
+            self._comm.log(kind, step, values)
 
-    def step(self, values: dict[str, float]) -> None:
+    def measure(self, step: int, samples: int) -> WriteStep:
         """See `Sink`."""
+        self._log("measure", step, {})
+        return self._write_step
+
+    def _write_step(self, values: dict[str, float]) -> None:
         if values:
-            self._comm.log("step", 0, values)
+            self._log("step", 0, values)
+
+    def mean_loss(self, stretch: Stretch, is_local: bool) -> None:
+        """See `Sink`: told at the end, since a message makes the clock server charge work early."""
+        self._losses.append((stretch, is_local))
 
     def served(self, rank: int, step: int, values: dict[str, float]) -> None:
         """See `Sink`: among rank 0's, by another name."""
-        self.step({f"server's {key}": value for key, value in values.items()})
+        self._write_step({f"server's {key}": value for key, value in values.items()})
 
     def evaluation(self, step: int, samples: int, accuracy: float, loss: float) -> None:
         """See `Sink`."""
         told = {"accuracy": accuracy, "loss": loss, "samples": samples}
-        self._comm.log("evaluation", step, told)
+        self._log("evaluation", step, told)
 
     def note(self, text: str) -> None:
         """See `Sink`."""
-        self._comm.note(text)
+        if self._comm.rank == 0:
+            self._comm.note(text)
 
     def end(
         self, steps: int, own_steps: int, samples: int, summary: Summary, shares: Sequence[float]
     ) -> None:
-        """See `Sink`: the clock server sees it."""
+        """See `Sink`: the clock server sees the rest."""
+        for stretch, is_local in self._losses:
+            values = {"rank": self._comm.rank, "samples": stretch.samples, "local": is_local}
+            self._comm.log("mean_loss", stretch.step, values | {"loss": stretch.loss})
 
     def fail(self, error: BaseException, steps: int) -> None:
         """See `Sink`: the clock server sees it."""
@@ -231,6 +268,7 @@ class Reporting(Protocol):
     link_rate: float
 
     def count(self, samples: float) -> None: ...
+    def uncount(self, samples: float) -> None: ...
     def count_evaluation(self, samples: int) -> None: ...
     def aside(self) -> contextlib.AbstractContextManager[None]: ...
     def stepped(self, step: int) -> None: ...
@@ -243,41 +281,65 @@ class Reporting(Protocol):
 
 class Journal:
     """What a loop tells: a line at its first step and at every `every`-th, with the numbers logged
-    since the one before, and one for each evaluation.
+    since the one before, one for each evaluation, and the mean of all losses in stretches of steps.
 
     The line of a step is complete when the next step is: most loops log a step's loss after it.
+    It is written when the device has delivered its numbers, so no step waits for them.
 
     Args:
         sink: where lines go.
         size: number of ranks.
         every: steps between two lines.
         progress: under `thinwire run`; otherwise None.
+        is_local: see `Training`.
 
     Attributes:
         steps: done.
         batch_factor: this rank's batch over the ranks' mean, where their batches are unequal.
+        is_loss_summed: whether the loss is known to grow with such a batch.
         is_handed_over: whether another journal records the training, so this one has no summary.
         on_step: called with the steps done, for a summary that another journal gives.
     """
 
-    def __init__(self, sink: Sink, size: int, every: int, progress: Reporting | None = None):
+    def __init__(
+        self,
+        sink: Sink,
+        size: int,
+        every: int,
+        progress: Reporting | None = None,
+        is_local: Callable[[], bool] = lambda: False,
+    ):
         self._sink, self._progress = sink, progress
         self.served = sink.served
         self._size = size
         self._every = every
         self.steps = 0
         self.batch_factor = 1.0
+        self.is_loss_summed = False
         self._surplus = 0.0  # samples that this rank has had beyond the mean
         self._own_steps = 0
         self.is_handed_over = False
         self.on_step: Callable[[int], None] = lambda step: None
         self._samples = self._counted = 0.0
+        self._own_samples = 0.0  # each counted once, whatever its step's stride
         self._held: dict[str, Any] | None = None
+        self._write_step: WriteStep = lambda values: None
         self._held_step = 0
         self._pending: dict[str, Any] = {}
         self._hooks = contextlib.ExitStack()
         self._left_out: list[str] = []
         self._logs_loss = False
+        self._seen_loss: torch.Tensor | None = None
+        self._is_local = is_local
+        self._is_over = False
+        self._readback = Readback()
+        self._means = LossMeans(self._readback, self._write_mean, self._show_loss)
+        self._untrained = UntrainedPasses()
+        self._phases: StepPhases | None = None
+
+    def name_phases(self, comm: Comm) -> None:
+        """Time the computing and the updates of a training that runs no method's program."""
+        self._phases = StepPhases(comm.meter.phases, self._hooks)
 
     def count(self, model: nn.Module) -> None:
         """From now on count the samples of its training forward passes. A pass inside another has
@@ -292,18 +354,31 @@ class Journal:
             elif self._progress is not None and len(under_way) == 1:
                 self._progress.count_evaluation(num_samples([*forward.args, forward.kwargs]))
 
-        def leave(*_: Any) -> None:
-            del under_way[-1:]
+        def leave(output: Any = None) -> None:
+            if under_way and (samples := under_way.pop()):
+                self._untrained.watch(output, samples)
 
         self._hooks.callback(observer.before_forward(model, Listener.RECORD, enter))
         self._hooks.callback(observer.after_forward(model, Listener.RECORD, leave))
 
     def add_samples(self, samples: int, share: float = 1.0) -> None:
         """A training forward pass begins, of whose work this rank does a share."""
-        self._samples += samples * share
-        self._surplus += samples * share * (1 - 1 / self.batch_factor)
+        self._add(samples * share)
+        if self._phases is not None:
+            self._phases.on_forward()
         if self._progress is not None:
             self._progress.count(samples * share)
+
+    def _add(self, samples: float) -> None:
+        self._samples += samples
+        self._own_samples += samples
+        self._surplus += samples * (1 - 1 / self.batch_factor)
+
+    def _drop_untrained(self) -> None:
+        if samples := self._untrained.take(self._is_over):
+            self._add(-samples)
+            if self._progress is not None:
+                self._progress.uncount(samples)
 
     @property
     def host_names(self) -> list[str]:
@@ -332,16 +407,19 @@ class Journal:
 
     def stepped(self, step: int, stride: int = 1) -> None:
         """So many steps are done; the last one, with its samples, counts `stride` times."""
+        self._drop_untrained()
+        if self._seen_loss is not None and not self._logs_loss:
+            self._add_loss(step, self._seen_loss)
+        self._seen_loss = None
         self._samples = self._counted = self._counted + stride * (self._samples - self._counted)
         self.steps = step
         self._own_steps += 1
         self.on_step(step)
-        if self._held is not None:
-            self._write()
+        self._write()
         if step % self._every < stride or step == stride:
             self._held, self._pending = self._pending, {}
             self._held_step = step
-            self._sink.measure(step, round(self._samples))
+            self._write_step = self._sink.measure(step, round(self._samples))
         if self._progress is not None:
             self._progress.stepped(step)
 
@@ -368,7 +446,9 @@ class Journal:
             self._sink.evaluation(self.steps, samples, accuracy, loss)
         if not found:
             return
-        self._logs_loss |= "loss" in found
+        if "loss" in found and not self._is_over:
+            self._logs_loss = True
+            self._add_loss(step, found["loss"])
         if self._held is not None and step <= self._held_step:
             self._held.update(found)
         else:
@@ -377,7 +457,19 @@ class Journal:
     def see_loss(self, loss: torch.Tensor) -> None:
         """Take the loss of the step under way, unless the script logs its losses itself."""
         if not self._logs_loss:
-            self._pending["loss"] = loss
+            self._seen_loss = self._pending["loss"] = loss
+
+    def _add_loss(self, step: int, loss: float | torch.Tensor) -> None:
+        # A sum is reported as that of an equal batch, which DDP would have had.
+        divisor = self.batch_factor if self.is_loss_summed else 1.0
+        self._means.add(step, loss, self._own_samples, divisor)
+
+    def _show_loss(self, loss: float) -> None:
+        if self._progress is not None:
+            self._progress.see_loss(loss)
+
+    def _write_mean(self, stretch: Stretch) -> None:
+        self._sink.mean_loss(stretch, self._size > 1 and self._is_local())
 
     def _leave_out(self, key: str, error: InputError) -> None:
         if key not in self._left_out:
@@ -386,12 +478,13 @@ class Journal:
 
     def _write(self) -> None:
         held, self._held = self._held, None
-        if held is None:
-            return
-        values = {key: float(value) for key, value in held.items()}
-        if self._progress is not None and "loss" in values:
-            self._progress.see_loss(values["loss"])
-        self._sink.step(values)
+        if held is not None:
+            write = self._write_step
+            self._readback.put(
+                list(held.values()), lambda x: write(dict(zip(held, x, strict=True)))
+            )
+            self._means.read()
+        self._readback.poll(wait=not self._sink.may_lag)
 
     def end(self, warnings: Sequence[str] = ()) -> None:
         """The loop has ended well, and its summary repeats these warnings. All ranks call. May
@@ -416,7 +509,11 @@ class Journal:
         self._hooks.close()
         if self._progress is not None:
             self._progress.stop()
+        self._is_over = True
+        self._drop_untrained()
         self._write()
+        self._means.end()
+        self._is_local = lambda: False  # or a model whose training has ended would stay in memory
 
 
 def say(text: str, comm: Comm, journal: Journal | None, brief: Sequence[str] | None = None) -> None:

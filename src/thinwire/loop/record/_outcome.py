@@ -299,45 +299,59 @@ def summarize(
         verdict = f"{len(ranks)} rank{'s' * (len(ranks) > 1)} on one host {trained}."
         return Summary(verdict=verdict, details=details, seconds=seconds)
     gain = alone / seconds
+    speedup = 0.0
+    verdict = f"{len(hosts)} hosts {trained}"
     if same_samples is False:
         own_samples = samples * len(fastest.ranks) / len(ranks)
-        verdict = (
-            f"{len(hosts)} hosts {trained}. The script fixes its steps, so they added samples and "
-            f"saved no time: {fastest.name} alone would take at most about "
-            f"{_duration(fastest.seconds_alone(ranks, own_samples, later_steps))} for these steps, "
-            f"and {_duration(alone)} with all {_number(samples)} samples."
+        verdict += (
+            ". The script fixes its steps, so they added samples and saved no time: "
+            f"{fastest.name} alone would take at most about "
+            f"{_duration(fastest.seconds_alone(ranks, own_samples, later_steps))}."
+        )
+        details += (
+            f" With all {_number(samples)} samples, {fastest.name} alone would take at most about "
+            f"{_duration(alone)}."
         )
     else:
-        verdict = f"{len(hosts)} hosts {trained}, and {fastest.name} alone would take "
+        verdict += f", and {fastest.name} alone would take "
         if is_split:  # a stage's share of the work is itself an estimate, so this is no bound
-            verdict += f"roughly {_duration(alone)} for the same samples, if the model fitted there"
+            verdict += f"roughly {_duration(alone)} if the model fitted there."
         else:
-            batch = _number(samples / (later_steps + 1))
-            verdict += f"at most about {_duration(alone)} for the same samples, {batch} in a step"
+            verdict += f"at most about {_duration(alone)} at this global batch."
+            details += f" The global batch had {_number(samples / (later_steps + 1))} samples."
+            details += _small_batch_words(fastest, ranks, later_steps, alone)
         if fastest.step_time < _SHORT_STEP and gain >= _HELPS:
-            verdict += (
-                f". Steps of {time_words(fastest.step_time)} are too short to tell the speed-up."
+            details += (
+                f" Steps of {time_words(fastest.step_time)} are too short to tell the speed-up."
             )
         else:
-            verdict += f". The speed-up is {'roughly' if is_split else 'at most'} {gain:.2f}×."
-        if not is_split:
-            details += _small_batch_words(fastest, ranks, later_steps, alone)
+            speedup = gain
+            verdict += f" The speed-up is {'roughly' if is_split else 'at most'} {gain:.2f}×."
     others = join_words([host.name for host in hosts if host is not fastest])
     if gain < _HELPS and not has_lost:
-        sooner = "sooner" if gain < 1 else "about as soon"
-        verdict += (
-            f" {others} did not help{' the speed' * is_split}: {fastest.name} would be done "
-            f"{sooner} alone, and lost {percent_words(fastest.waiting)} of its time to exchanges."
+        verdict += f" {others} did not help{' the speed' * is_split}."
+        details += (
+            f" {fastest.name} lost {percent_words(fastest.waiting)} of its time to exchanges."
         )
     elif gain < _SURELY_HELPS and not (has_lost or is_split or same_samples is False):
-        verdict += f" {others} may not have helped, since large batches are often more efficient."
+        verdict += f" {others} may not have helped."
+        details += " One host is often faster than its bound, since large batches are efficient."
+    ddps = 0.0
     if ddps_exchanges:
         # It lacks DDP's broadcasts of buffers, its further buckets, and the collectives' bytes.
         ddps = _seconds_of_ddp(ranks, ddps_exchanges) + scripts_waits
-        verdict += f" DDP would take about {_duration(ddps)} or more on this link."
+        verdict += f" DDP would take about {_duration(ddps)} or more."
     if same_samples is None and gain >= _HELPS:
         details += " The hosts save time only if the script takes fewer steps than on one host."
-    return Summary(verdict=verdict, details=details, seconds=seconds, seconds_alone=alone)
+    return Summary(
+        verdict=verdict,
+        details=details,
+        seconds=seconds,
+        seconds_alone=alone,
+        seconds_ddp=ddps,
+        fastest_host=fastest.name,
+        speedup=speedup,
+    )
 
 
 def _small_batch_words(

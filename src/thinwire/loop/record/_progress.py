@@ -242,6 +242,10 @@ class Progress:
         self._counters[self._comm.rank].samples += samples
         self._script.train()
 
+    def uncount(self, samples: float) -> None:
+        """So many of the samples that were counted haven't been trained on after all."""
+        self._counters[self._comm.rank].samples -= samples
+
     def count_evaluation(self, samples: int) -> None:
         """Another kind of forward pass begins."""
         self._script.evaluate(samples)

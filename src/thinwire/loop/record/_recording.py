@@ -29,7 +29,8 @@ from thinwire.energy.ranks import RankMeter, energy_fields
 from thinwire.errors import InputError
 from thinwire.loop.base._control import Control
 from thinwire.loop.launch import current_launch
-from thinwire.loop.record._journal import Asked, Sink, Summary, Training, method_name
+from thinwire.loop.record._journal import Asked, Sink, Summary, Training, WriteStep, method_name
+from thinwire.loop.record._loss_means import Stretch
 from thinwire.methods import Method
 from thinwire.report import Line, Note, Recorder, Run, RunView
 from thinwire.report.heading import header
@@ -124,7 +125,6 @@ class RankSink(Sink):
         self._start = self._measured(0)
         self._messages_before = 0
         self._carried = counters(self._interface) if self._interface else None
-        self._at = 0, 0.0
         self._own = RankResult()
         self._record = RunWriter("", self._own.collect)
         device = next((param.device for param in training.params()), torch.device("cpu"))
@@ -153,14 +153,18 @@ class RankSink(Sink):
     def _time(self) -> float:
         return self._comm.now() - self._start.time
 
-    def measure(self, step: int, samples: int) -> None:
-        """See `Sink`."""
-        self._at = step, self._time()
-
-    def step(self, values: dict[str, float]) -> None:
+    def measure(self, step: int, samples: int) -> WriteStep:
         """See `Sink`: told at the end."""
+        return partial(self._write_values, step, self._time())
+
+    def _write_values(self, step: int, time: float, values: dict[str, float]) -> None:
         if values and self._asked.record is not None:
-            self._record.values(self._comm.rank, *self._at, values)
+            self._record.values(self._comm.rank, step, time, values)
+
+    def mean_loss(self, stretch: Stretch, is_local: bool) -> None:
+        """See `Sink`."""
+        if self._asked.record is not None:
+            self._record.mean_loss(self._comm.rank, *stretch, is_local)
 
     def served(self, rank: int, step: int, values: dict[str, float]) -> None:
         """See `Sink`: servers run beside rank 0."""
@@ -237,12 +241,12 @@ class RootSink(RankSink):
         self._events = event_writer(asked.tensorboard) if asked.tensorboard else None
         self._servers = training.servers
         self._began = time.perf_counter()
-        self._last = self._now = self._start
+        self._last = self._start
 
     def start(self, hosts: list[str]) -> None:
         """See `RankSink`."""
         super().start(hosts)
-        self._last = self._now = self._start
+        self._last = self._start
         self._began = time.perf_counter()
         if not self._asked.progress:
             return
@@ -281,15 +285,14 @@ class RootSink(RankSink):
         with Recorder(folder, self._part) as again:
             again.write(line)
 
-    def measure(self, step: int, samples: int) -> None:
+    def measure(self, step: int, samples: int) -> WriteStep:
         """See `Sink`."""
-        self._last, self._now = self._now, self._measured(step)
+        last, self._last = self._last, self._measured(step)
         if self._view is not None:
             self._view.step_samples = round(samples / step)
+        return partial(self._write_step, last, self._last)
 
-    def step(self, values: dict[str, float]) -> None:
-        """See `Sink`."""
-        last, now = self._last, self._now
+    def _write_step(self, last: Measured, now: Measured, values: dict[str, float]) -> None:
         elapsed, steps = now.time - last.time, now.step - last.step
         loss = values.pop("loss", math.nan)
         told = {
@@ -350,6 +353,9 @@ class RootSink(RankSink):
             outcome=summary.verdict,
             training_time=summary.seconds,
             time_alone=summary.seconds_alone,
+            time_ddp=summary.seconds_ddp,
+            fastest_host=summary.fastest_host,
+            speedup=summary.speedup,
             agree=not self._should_agree or len({each.digest for each in results} - {""}) <= 1,
             **(energy_fields(readings) if len(readings) == self._comm.size else {}),
         )

@@ -17,7 +17,7 @@ def start_journal(training: Training, wanted: Asked, part: int | None = None) ->
     """
     comm = training.comm
     if isinstance(comm, RemoteComm):
-        return None if comm.rank else Journal(VirtualSink(comm), comm.size, wanted.every)
+        return Journal(VirtualSink(comm), comm.size, wanted.every, None, training.is_local)
     if not wanted.anything:
         return None
     # What reports are made of takes half a second to load.
@@ -30,7 +30,9 @@ def start_journal(training: Training, wanted: Asked, part: int | None = None) ->
         hosts = progress.start(str(wanted.record))
     sink = RankSink(wanted, comm, training) if comm.rank else RootSink(wanted, comm, training, part)
     sink.start(hosts)
-    journal = Journal(sink, comm.size, wanted.every, progress)
+    journal = Journal(sink, comm.size, wanted.every, progress, training.is_local)
+    if training.timed and (training.is_on_buckets or training.method == "split"):
+        journal.name_phases(comm)
     if progress is None and summarizing:
         journal.on_step = summarizing[-1].include(training)
     return journal
