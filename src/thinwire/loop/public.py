@@ -33,7 +33,7 @@ from thinwire.loop.core._refuse import (
     warn_of_lora,
 )
 from thinwire.loop.core._running import Ended, at_exit, ended, running, running_loop
-from thinwire.loop.core._steps import rules_for
+from thinwire.loop.core._steps import rules_for, takes_local_steps
 from thinwire.loop.gradients import watch_gradients
 from thinwire.loop.hooks._base import close_hooks, count_trainings, open_hooks
 from thinwire.loop.launch import counts_passes, current_launch
@@ -327,6 +327,7 @@ def _start_journal(
         length=lambda: loop.length.told or told or loop.length.scheduled(),
         is_scheduled=lambda: not (loop.length.told or told),
         servers=loop.servers,
+        is_local=lambda: takes_local_steps(loop.method),
     )
     if (journal := start_journal(training, wanted, part=count_trainings() or None)) is not None:
         loop.keep(journal)
@@ -409,15 +410,15 @@ def log(*, optimizer: torch.optim.Optimizer | None = None, **values: Any) -> Non
         tw.log(test_loss=0.3)  # an evaluation
         tw.log(accuracy=0.91, loss=0.3)  # an evaluation with an accuracy
 
-    `loss` is the training loss of the last step, and every `log_every`-th is kept. A call with
+    `loss` is the training loss of the last batch. Reports average all ranks' losses. A call with
     `test_loss` (or `val_loss`, `eval_loss`) or with `accuracy` (0..1) is an evaluation. It is
     always kept, and reports draw it as a curve. Beside `accuracy`, `loss` is the held-out loss.
-    The curves show rank 0's numbers. The call also works after `finish`, and costs nothing where
+    Other curves show rank 0's numbers. The call also works after `finish`, and costs nothing where
     nothing is recorded or shown.
 
     Args:
         optimizer: selects one of several distributed optimizers; by default all.
-        values: numbers, or tensors of one element. A tensor is read only when it is logged.
+        values: numbers, or tensors of one element. No step waits for a GPU to deliver one.
 
     Raises:
         InputError: `distribute` hasn't been called, or a value is not a number.

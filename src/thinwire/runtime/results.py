@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from thinwire.energy.ranks import Reading
-from thinwire.report.record import Line, Values
+from thinwire.report.record import Line, MeanLoss, Values
 from thinwire.report.writer import RunWriter, Totals
 from thinwire.runtime.control import gather
 from thinwire.wire.base import Comm
@@ -27,11 +27,11 @@ class RankResult(msgspec.Struct, kw_only=True):
     received: int = 0
     interface: tuple[str, int, int] | None = None
     energy: Reading | None = None
-    values: list[Values] = []
+    values: list[Values | MeanLoss] = []
 
     def collect(self, line: Line) -> None:
         """The sink of a `RunWriter` on a rank that has no record."""
-        if isinstance(line, Values):
+        if isinstance(line, Values | MeanLoss):
             self.values.append(line)
 
 

@@ -195,6 +195,7 @@ class UnequalBatches:
                 reporter.on_forward(is_new_batch, is_elsewhere, is_further)
             if (journal := model.hook.journal) is not None:
                 journal.batch_factor = 1.0 if batch is None else batch.factor(model.hook.comm.rank)
+                journal.is_loss_summed = model.loss.kind == "sum"
         self._suspect = None
         self._has_evaluated = False
         current = self._feed.current

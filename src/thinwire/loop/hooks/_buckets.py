@@ -154,6 +154,7 @@ def _start_journal(hook: DDPHook, timed: bool = True) -> None:
             agree=True,
             length=lambda: hook.length,
             timed=timed,
+            is_on_buckets=True,
         )
         part = count_trainings() - 1 or None
         hook.journal = start_journal(training, asked(None, None, False, _LOG_EVERY), part)

@@ -149,9 +149,9 @@ class Observer:
         return _listen_to(model, _BeforeForward, listener, function)
 
     def after_forward(
-        self, model: nn.Module, listener: Listener, function: Callable[[], object]
+        self, model: nn.Module, listener: Listener, function: Callable[..., object]
     ) -> Undo:
-        """Call after each forward pass of a model, also one that fails. Returns how to stop."""
+        """Call after each forward pass, with its output if it has one. Returns how to stop."""
         return _listen_to(model, _AfterForward, listener, function)
 
     # The wrappers.
@@ -373,8 +373,8 @@ class _AfterForward:
     def __init__(self, module: nn.Module):
         self.event = Event[Any](order.AFTER_FORWARD, lambda _: add_forward_hook(module, self))
 
-    def __call__(self, *_: Any) -> None:
-        self.event.tell()
+    def __call__(self, *arguments: Any) -> None:
+        self.event.tell(*arguments[-1:])  # torch's last argument is the output
 
 
 def _hook_of(module: nn.Module, kind: type[_BeforeForward] | type[_AfterForward]) -> Any:

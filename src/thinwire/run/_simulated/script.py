@@ -217,6 +217,10 @@ def _write_logged(writer: RunWriter, logged: Sequence[Logged]) -> None:
     for each in logged:
         values = dict(each.values)
         loss = values.pop("loss", math.nan)
+        if each.kind == "mean_loss":
+            rank, is_local = int(values["rank"]), bool(values["local"])
+            writer.mean_loss(rank, each.step, values["samples"], loss, is_local)
+            continue
         if each.kind == "evaluation":
             writer.evaluation(
                 step=each.step,

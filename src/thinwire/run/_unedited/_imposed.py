@@ -296,8 +296,11 @@ class _StepLoss:
             share = share + self._sum.to(share)
         self._sum = share
         self._steps = steps
-        if running and open_hooks:
-            log(loss=self._sum)
+        for loop in running if open_hooks else ():
+            # Not by `log`, which would take each of these growing sums for a batch's loss.
+            loop.body.see({"loss": self._sum})
+            if loop.journal is not None:
+                loop.journal.see_loss(self._sum)
 
     def _on_step(self, *_: Any) -> None:
         """On buckets every exchange counts as a step, so only whole sums may be logged."""
