@@ -19,6 +19,8 @@ from thinwire.errors import NonFiniteError
 from thinwire.loop.core._refuse import why_not_in_loops
 from thinwire.loop.ddp import open_hook
 from thinwire.methods import METHODS, SSGD, GTopK, TopK
+from thinwire.report import read_record
+from thinwire.report.training_loss import training_loss
 from thinwire.testing.processes import run_processes
 from thinwire.wire.sockets import connect
 from thinwire.worker import Plan, Replica, Worker
@@ -101,6 +103,29 @@ def every_method_takes_odd_sizes_and_a_default_device_beside_a_cpu_rank(rank, ca
             assert not kind.traits.synchronous or mixed == pytest.approx(
                 trained(name, "cpu"), abs=1e-6
             ), name
+
+
+@check
+def a_record_has_every_loss_and_waits_for_none(rank, card):
+    def waits(**options):
+        model = odd(card.device)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        x, loss = torch.ones(4, 3, device=card.device), torch.zeros((), device=card.device)
+        with tw.distribute(model, optimizer, method="localsgd", every=100, **options):
+            card.restart()
+            for _ in range(25):
+                optimizer.zero_grad()
+                model(x).square().mean().backward()
+                optimizer.step()
+                tw.log(loss=loss.add_(1 + rank), norm=x.sum())
+            return card.waits
+
+    folder = os.path.join(os.environ["CHECKPOINTS"], "record")
+    assert waits(record=folder) == waits()
+    if rank == 0:
+        run = read_record(folder).runs[0]
+        assert training_loss(run).values.tolist() == [1.5 * step for step in range(1, 26)]
+        assert [line.values["norm"] for line in run.steps] == [12.0] * 3
 
 
 @check

@@ -1,5 +1,6 @@
 """`--method` on scripts without a line of thinwire: `thinwire run` under torchrun, and `launch`."""
 
+import csv
 import html
 import json
 import os
@@ -12,7 +13,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from thinwire.report import read_record
+from thinwire.report import compare, read_record
 from thinwire.units import parse_size, parse_time
 from thinwire.wire.store import host_store
 
@@ -459,7 +460,52 @@ def test_the_time_alone_has_the_optimizer_once_and_none_of_thinwires_work(
     assert codes == [0, 0], output
     end = read_record(tmp_path / "out").runs[0].end
     assert end.time_alone / 3600 == pytest.approx(updates * 30 + 12 * 2 * 2 + 2 * 20, abs=0.5)
-    assert re.search(r"would take at most about [^.]* for the same samples, 4 in a", end.outcome)
+    assert re.search(r"would take at most about [^.]* at this global batch", end.outcome)
+    assert "The global batch had 4 samples" in output
+    for phases in end.phases if method == "ssgd" else ():  # the evaluation is in neither
+        hours = [phases["compute"] / 3600, phases["apply"] / 3600]
+        assert hours == pytest.approx([12 * 2, 12 * 30], abs=0.5)
+
+
+LOSSES = """
+torch.distributed.init_process_group("gloo")
+model = nn.parallel.DistributedDataParallel(net)
+data = torch.randn(1600, 8) * torch.rand(1600, 1) * 2
+true = []
+for step, x in enumerate(DataLoader(data, 8, sampler=DistributedSampler(data))):
+    if rank == 0 and step == 50:
+        net(data)  # an evaluation that looks like training
+    with torch.no_grad():
+        true.append([len(x), loss_of(net, x).item()])
+    optimizer.zero_grad()
+    for half in x.chunk(2):
+        (loss_of(model, half) / 2).backward()
+    optimizer.step()
+if rank == 0:
+    net(data)
+torch.save(torch.tensor(true), f"true-{rank}.pt")
+"""
+
+
+@pytest.mark.parametrize(("method", "parts"), [("ssgd", "3:1"), ("continuous", "equal")])
+def test_a_reports_loss_counts_every_step_and_all_ranks_by_their_samples(tmp_path, method, parts):
+    flags = "--method", method, "--parts", parts, "--out", "out"
+    codes, output = ranks(tmp_path, LOSSES, *flags, "t.py")
+    assert codes == [0, 0], output
+    true = torch.stack([torch.load(tmp_path / f"true-{rank}.pt") for rank in range(2)])
+    samples, losses = true.unbind(2)
+    assert samples[:, -1].tolist() == ([12, 4] if parts == "3:1" else [8, 8])
+    means = (samples * losses).sum(0) / samples.sum(0)
+    with (tmp_path / "out/curves.csv").open() as file:
+        curve = [float(row["train_loss"]) for row in csv.DictReader(file)]
+    assert curve == pytest.approx(means.tolist(), rel=1e-4)
+    record = read_record(tmp_path / "out")
+    (row,) = compare(record).rows
+    assert row.final_loss.mean == pytest.approx(means[-10:].mean().item(), rel=1e-4)
+    assert row.may_flatter == (method == "continuous")
+    end = record.runs[0].end
+    assert end.samples == 1600
+    assert end.shares == pytest.approx((samples.sum(1) / 1600).tolist())
 
 
 def test_a_quiet_run_keeps_the_scripts_own_method_and_prints_only_its_closing_line(tmp_path):
