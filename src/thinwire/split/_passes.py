@@ -72,7 +72,11 @@ def _training_pass(split: Split, plain: Callable[..., Any], entry: Entry) -> Any
             logits = zero.expand(*sent.shape, _vocabulary(split))
             return CausalLMOutputWithPast(loss=loss, logits=logits)
     if out.get("loss") is not None:
-        split.log({"loss": out["loss"]})
+        loss, count = out["loss"].detach(), entry.kwargs.get("num_items_in_batch")
+        if count is not None and (labels := entry.kwargs.get("labels")) is not None:
+            # Under accumulation, a Trainer has the model divide by the labels of the whole step.
+            loss = loss * count / (labels[..., 1:] != -100).sum().to(loss.device)
+        split.log({"loss": loss})
     return out
 
 
