@@ -108,7 +108,7 @@ def test_a_wrappers_forward_is_a_pass_also_where_the_script_calls_it_directly(ki
         for stop in (
             observer.before_wrapper.listen(Listener.HOOKING, lambda _: heard.append(1)),
             observer.before_forward(ddp, Listener.MUTING, lambda _: heard.append(2)),
-            observer.after_forward(ddp, Listener.MUTING, lambda: heard.append(3)),
+            observer.after_forward(ddp, Listener.MUTING, lambda *_: heard.append(3)),
             observer.after_wrapper.listen(Listener.HOOKING, lambda *_: heard.append(4)),
         ):
             undo.callback(stop)
