@@ -53,8 +53,6 @@ LOOP = (
 
 UPWARD_IN_LOOP = {
     "hooks/_muted.py: public": "a hook begins the loops of `distribute`, and `finish` ends hooks",
-    "hooks/_fallback.py: public": "it needs `rank` and `size`, which are released there",
-    "hooks/_buckets.py: public": "it needs `size` too",
     "hooks/_buckets.py: auto": "a bare name gets the same settings on buckets as in a loop",
     "shared/_own_loop.py: hooks": "`tw.evaluate` must also show the models that hooks train",
 }

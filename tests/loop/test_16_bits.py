@@ -14,7 +14,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compr
 from torch.nn.parallel import DistributedDataParallel
 
 import thinwire as tw
-from thinwire.loop.ddp import DDPHook
+from thinwire.loop.hooks._buckets import DDPHook
 from thinwire.testing.processes import run_processes
 
 pytestmark = pytest.mark.distributed

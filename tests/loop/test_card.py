@@ -17,7 +17,7 @@ import thinwire as tw
 from thinwire._base.flat import FiniteLayers, Flat
 from thinwire.errors import NonFiniteError
 from thinwire.loop.core._refuse import why_not_in_loops
-from thinwire.loop.ddp import open_hook
+from thinwire.loop.hooks._buckets import open_hook
 from thinwire.methods import METHODS, SSGD, GTopK, TopK
 from thinwire.report import read_record
 from thinwire.report.training_loss import training_loss

@@ -27,13 +27,8 @@ from thinwire.loop.base._wrappers import (
 )
 from thinwire.loop.core._refuse import SavedOnBuckets, Unsuited, refuse_sharded
 from thinwire.loop.data._checks import divided_data, warn_of_unequal
-from thinwire.loop.hooks._base import AbstractHook, Part, close_hooks, hook_of
-from thinwire.loop.hooks._buckets import (
-    DDPHook,
-    bucket_hook,
-    by_buckets,
-    open_hook,
-)
+from thinwire.loop.hooks._base import AbstractHook, Part, hook_of
+from thinwire.loop.hooks._buckets import bucket_hook, by_buckets
 from thinwire.loop.hooks._fallback import check_optimizers, check_world, check_wrapper, fall_back
 from thinwire.loop.hooks._muted import LoopHook
 from thinwire.loop.hooks._script import (
@@ -44,7 +39,8 @@ from thinwire.loop.hooks._script import (
     holds_all,
 )
 from thinwire.loop.launch import current_launch
-from thinwire.loop.public import choose_method, distribute, rank, size
+from thinwire.loop.public import choose_method, distribute
+from thinwire.loop.base._place import rank, size
 from thinwire.methods import DDP, SSGD, Auto, Method
 from thinwire.methods._fitting import Facts, fitted, fitted_line
 from thinwire.runtime.frozen import note_origin

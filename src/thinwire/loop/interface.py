@@ -35,7 +35,7 @@ from thinwire.loop.data._checks import (
 from thinwire.loop.data._loaders import order_generators, tell_epoch
 from thinwire.loop.data._reader import Reader, batch_indices
 from thinwire.loop.data._schedule import Schedule, schedule_watchers, tell_schedule
-from thinwire.loop.ddp import HookSettings, open_hook
+from thinwire.loop.ddp import HookSettings
 from thinwire.loop.dealing._by_rounds import ByRounds
 from thinwire.loop.dealing._dealer import Dealer, order_digest
 from thinwire.loop.dealing._loaders import DealtLoaders
@@ -43,6 +43,7 @@ from thinwire.loop.dealing._on_demand import OnDemand
 from thinwire.loop.dealing._peers import Peers
 from thinwire.loop.dealing._training import tell_of_equal_steps
 from thinwire.loop.hooks._base import AbstractHook, Part, close_hooks, hook_of, open_hooks
+from thinwire.loop.hooks._buckets import open_hook
 from thinwire.loop.hooks._checkpoint_files import (
     complete_file,
     complete_folder,

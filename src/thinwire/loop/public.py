@@ -1,4 +1,4 @@
-"""`distribute`, `finish`, `rank`, `size`, `log`: three lines in a loop that exists already."""
+"""`distribute`, `finish`, `log`: three lines in a loop that exists already."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from thinwire.loop.auto._chooser import Chooser
 from thinwire.loop.auto._merges import MergeCheck
 from thinwire.loop.auto._suited import SuitedSettings, facts_of, given_settings
 from thinwire.loop.base._control import connect_ranks
+from thinwire.loop.base._place import size
 from thinwire.loop.core._catching_up import allow_skipping
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._refuse import (
@@ -44,8 +45,6 @@ from thinwire.methods import Auto, Continuous, Method, build_method, load_method
 from thinwire.methods._fitting import RULES, Facts, fitted
 from thinwire.methods.fit import check_optimizer
 from thinwire.methods.table import python_arguments, resolve_alias, split_as_typed
-from thinwire.wire.rendezvous import place_from_environment
-from thinwire.wire.virtual.remote import session
 
 M = TypeVar("M", bound=nn.Module)
 O = TypeVar("O", bound=torch.optim.Optimizer | Sequence[torch.optim.Optimizer])  # noqa: E741
@@ -422,29 +421,6 @@ def log(*, optimizer: torch.optim.Optimizer | None = None, **values: Any) -> Non
         hook.log(values)
     if not (open_ or over or hooks):
         raise InputError("log() found no model in training: call it after distribute()")
-
-
-def rank() -> int:
-    """Return this process's rank, which is 0 in a single process.
-
-        if tw.rank() == 0:
-            print("only one process prints this")
-
-    It works before `distribute`, too.
-    """
-    place = session() or place_from_environment()
-    return 0 if place is None else place.rank
-
-
-def size() -> int:
-    """Return the number of ranks, which is 1 in a single process.
-
-        data = data[tw.rank() :: tw.size()]
-
-    It works before `distribute`, too.
-    """
-    place = session() or place_from_environment()
-    return 1 if place is None else place.size
 
 
 def digests(optimizer: torch.optim.Optimizer | None = None) -> list[str]:

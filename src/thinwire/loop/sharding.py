@@ -37,7 +37,7 @@ from thinwire.loop.data._loaders import (
     tell_epoch,
 )
 from thinwire.loop.data._reader import AbstractDatasetProxy, Reader, batch_indices
-from thinwire.loop.public import rank, size
+from thinwire.loop.base._place import rank, size
 from thinwire.seeds import seed_for
 from thinwire.tasks.fingerprint import data_difference, data_fingerprint, sample_digest
 

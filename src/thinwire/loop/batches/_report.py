@@ -19,7 +19,7 @@ from thinwire.loop.batches._sizes import Sizes, Timing
 from thinwire.loop.batches._totals import Counts, unequal_total
 from thinwire.loop.batches._trial import Computation, Trial
 from thinwire.loop.core._division import Obstacle
-from thinwire.loop.public import rank, size
+from thinwire.loop.base._place import rank, size
 from thinwire.tasks.fingerprint import data_fingerprint
 
 BATCH_NORM_LEAST = 8

@@ -60,7 +60,7 @@ from thinwire.loop.launch import current_launch
 from thinwire.loop.observer._calls import Collective, Forward
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
-from thinwire.loop.public import rank, size
+from thinwire.loop.base._place import rank, size
 from thinwire.wire._lost import lost_hosts_are_allowed
 from thinwire.wire._survivors import lost_ranks
 

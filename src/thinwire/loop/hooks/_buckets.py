@@ -35,7 +35,7 @@ from thinwire.compress.cost import selection_work
 from thinwire.compress.rounding import sum_in_16_bits
 from thinwire.compress.warmup import num_warmed
 from thinwire.errors import InputError, NonFiniteError, ThinwireError
-from thinwire.loop import public
+from thinwire.loop.base._place import size
 from thinwire.loop.auto._suited import facts_of
 from thinwire.loop.base._control import Control, LoopComm, connect_ranks, disconnect
 from thinwire.loop.base._equalize import compare_models, send_missing
@@ -128,7 +128,7 @@ def bucket_hook(
             _load_kernels(method, model)
             _hook_of[ddp] = hook
             _start_journal(hook)
-        elif current_launch().record is not None and group_of(ddp).size() == public.size():
+        elif current_launch().record is not None and group_of(ddp).size() == size():
             _start_journal(hook, timed=False)
             hook.undo.callback(observer.before_forward(ddp, Listener.BUCKETS, hook.count_step))
         failed.pop_all()

@@ -27,7 +27,7 @@ from thinwire.loop.core._refuse import SavedOnBuckets, Unsuited, check
 from thinwire.loop.hooks._base import AbstractHook, hook_of, open_hooks
 from thinwire.loop.hooks._buckets import bucket_hook, has_other_hook
 from thinwire.loop.hooks._muted import LoopHook
-from thinwire.loop.public import rank, size
+from thinwire.loop.base._place import rank, size
 from thinwire.methods import SSGD, Auto, Method
 from thinwire.methods._fitting import Facts, fitted, fitted_line, name_of, resumed_line
 
