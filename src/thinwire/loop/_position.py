@@ -253,7 +253,7 @@ def _watch_loops() -> None:
     for loop in running:
         before, _skipped[loop] = _skipped.get(loop), loop.decisions.skipped
         if before is None and not loop.closed:
-            loop.after_step.append(_stepped)
+            loop.events.after_step.listen(Listener.POSITION, _stepped)
             loop.stops.append(observer.scaler_updated.listen(Listener.POSITION, _scaler_updated))
             for pass_ in [pass_ for pass_ in _fresh if not pass_.open]:
                 del _fresh[pass_]

@@ -6,7 +6,7 @@ This is no part of thinwire's public API. `tests/test_layers.py` keeps the other
 from thinwire.loop._left_out import LeftOut
 from thinwire.loop.base._control import Control
 from thinwire.loop.base._generators import Generators
-from thinwire.loop.base._optimizer import OptimizerPatch, optimized
+from thinwire.loop.base._optimizer import optimized
 from thinwire.loop.base._wrappers import (
     alive,
     ddp_in,
@@ -67,6 +67,7 @@ from thinwire.loop.hooks._waits import REMEDIES, between_rounds
 from thinwire.loop.observer._calls import Collective, Forward, may_train
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
+from thinwire.loop.observer._steps import OptimizerPatch
 from thinwire.loop.pacing import Pacer, schedulers_of
 from thinwire.loop.public import begin_loops, choose_method, end_loops
 from thinwire.loop.record._cost import ForwardCost, charging_backward

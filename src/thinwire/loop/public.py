@@ -41,6 +41,7 @@ from thinwire.loop.launch import counts_passes, current_launch
 from thinwire.loop.record._journal import Asked, Training, asked
 from thinwire.loop.record._start import start_journal
 from thinwire.loop.shared._own_loop import keep_one_model
+from thinwire.loop.observer._listeners import Listener
 from thinwire.methods import Auto, Continuous, Method, build_method, load_method
 from thinwire.methods._fitting import RULES, Facts, fitted
 from thinwire.methods.fit import check_optimizer
@@ -207,7 +208,8 @@ def begin_loops(
     for loop in loops:
         loop.division = loops[0].division
     if loops[0].comm.size > 1:
-        loops[0].after_step.append(UnexchangedCheck(model, _exchanged, lambda: loops[0].inside_ddp))
+        unexchanged = UnexchangedCheck(model, _exchanged, lambda: loops[0].inside_ddp)
+        loops[0].events.after_step.listen(Listener.UNEXCHANGED, unexchanged)
     method = loops[0].method
     merge_checks = [MergeCheck(loop) for loop in loops if loop.comm.size > 1]
     if isinstance(method, Auto) or (isinstance(method, Continuous) and loops[0].comm.size > 1):

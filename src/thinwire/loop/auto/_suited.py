@@ -21,6 +21,7 @@ from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._schedulers import peak_of
 from thinwire.loop.core._steps import GradientRules
 from thinwire.loop.launch import counts_passes
+from thinwire.loop.observer._listeners import Listener
 from thinwire.methods import Method, load_method
 from thinwire.methods._fitting import (
     FOLLOW_LINK,
@@ -92,7 +93,7 @@ class SuitedSettings:
         for loop in loops:
             loop.decisions.before_first_step.append(partial(self.fit, loop))
             if loop.comm.size == 1:  # it has no meeting before its first step
-                loop.before_step.append(partial(self.fit, loop))
+                loop.events.before_step.listen(Listener.SETTINGS, partial(self.fit, loop))
         if self._first.method.traits.kind == "overlapped":  # it sends before the first step
             self.fit(self._first)
 

@@ -80,9 +80,9 @@ class Meetings:
         if self._loop is not None:
             # `auto` plans in the same first steps, which can take longer than a step does.
             self._loop.timers.append(self.timer)
-            self._loop.before_step.append(self._before_step)
-            self._loop.after_step.append(self._after_step)
-            self._loop.before_finish.append(self._before_finish)
+            self._loop.events.before_step.listen(Listener.UNEQUAL, self._before_step)
+            self._loop.events.after_step.listen(Listener.UNEQUAL, self._after_step)
+            self._loop.events.before_finish.listen(Listener.UNEQUAL, self._before_finish)
         elif isinstance(hook, DDPHook):
             hook.before_wait = self._finish_computing
             hook.undo.callback(observer.after_update.listen(Listener.UNEQUAL, self._on_any_step))
@@ -92,7 +92,7 @@ class Meetings:
         self._further[hook] = None
         for loop in hook.loops:
             loop.timers.append(self.timer)
-            loop.before_step.append(self._finish_computing)
+            loop.events.before_step.listen(Listener.UNEQUAL, self._finish_computing)
         if isinstance(hook, DDPHook):
             hook.before_wait = self._finish_computing
 

@@ -26,7 +26,8 @@ from thinwire._base.phases import Phases
 from thinwire._base.scattered import Scattered
 from thinwire._base.torch_internals import mark_stepped
 from thinwire.errors import NonFiniteError
-from thinwire.loop.base._optimizer import OptimizerPatch, state_tensors
+from thinwire.loop.base._optimizer import state_tensors
+from thinwire.loop.observer._steps import OptimizerPatch
 from thinwire.loop.core._backward import BackwardWatch
 from thinwire.loop.core._overlap import Overlap
 from thinwire.loop.core._states import Request, State

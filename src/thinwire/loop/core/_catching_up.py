@@ -116,8 +116,8 @@ def allow_skipping(loop: Loop) -> None:
         return
     member = _Member(loop, loop.join)
     _members.append(member)
-    loop.before_step.insert(0, member.before_step)
-    loop.after_step.append(member.after_step)
+    loop.events.before_step.listen(Listener.CATCHING_UP, member.before_step)
+    loop.events.after_step.listen(Listener.CATCHING_UP, member.after_step)
     loop.join.on_notice = _answer_waiting
     if not _stop_listening and dist.is_available() and dist.is_initialized():
         _stop_listening.append(observer.collective.listen(Listener.CATCHING_UP, _on_collective))

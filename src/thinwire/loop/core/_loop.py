@@ -49,7 +49,6 @@ from thinwire.loop.base._equalize import (
     send_missing,
     start_rounding,
 )
-from thinwire.loop.base._optimizer import OptimizerPatch
 from thinwire.loop.base._settings import adopt, settings_of
 from thinwire.loop.base._wrappers import how_to_begin_again
 from thinwire.loop.core._body import LoopBody, ServedBody
@@ -77,6 +76,7 @@ from thinwire.loop.data._checks import (
 from thinwire.loop.observer._calls import Forward, Kind, kind_of_pass
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
+from thinwire.loop.observer._steps import OptimizerPatch, StepEvents
 from thinwire.loop.record._cost import ForwardCost
 from thinwire.loop.record._journal import Journal, Values
 from thinwire.loop.record._stats import Counts, Stats
@@ -165,14 +165,10 @@ class Loop:
         samples: the size of this rank's data set, if the script has given it.
         division: says how the ranks divide the work. The loops of one model have the same.
         inside_ddp: whether a hook has muted a DistributedDataParallel around the model.
-        before_zero_grad: called first in `optimizer.zero_grad()`.
-        before_step: called first in `optimizer.step()` and in an early exchange.
+        events: tell other features of the steps.
         updates: the steps of this process in which its GradScaler has kept the gradient.
         timers: those that leave out what happens within `aside`.
-        after_step: called after each step.
-        after_switch: called when the loop has got another method.
-        before_finish: called before the method is run to its end.
-        before_last_exchange: called after that, once it is known whether other ranks take further
+        before_last_exchange: called in `finish`, once it is known whether other ranks take further
             steps, which it is told. Only for a loop that `ends_at_rest`.
         after_last_step: called when the method has ended and the ranks are still connected.
         stops: called in reverse order when the loop closes, also after an error.
@@ -206,13 +202,9 @@ class Loop:
         self.division = Division()
         self.inside_ddp = False
 
-        self.before_zero_grad: list[Callable[[], None]] = []
-        self.before_step: list[Callable[[], None]] = []
+        self.events = StepEvents()
         self.updates = 0
         self.timers: list[StepTimer] = []
-        self.after_step: list[Callable[[], None]] = []
-        self.after_switch: list[Callable[[], None]] = []
-        self.before_finish: list[Callable[[], None]] = []
         self.before_last_exchange: Callable[[bool], None] | None = None
         self.after_last_step: Callable[[Loop], None] = lambda loop: None
         self.stops: list[Callable[[], object]] = []
@@ -394,8 +386,7 @@ class Loop:
             self.runner.switch(method, restarts=False)
         else:
             self.runner.switch(method)
-        for call in self.after_switch:
-            call()
+        self.events.after_switch.tell()
 
     def _follow_gradients(self) -> None:
         self.flat.set_loose(isinstance(self.method, Continuous) and self.comm.size > 1)
@@ -505,8 +496,7 @@ class Loop:
         if self.closed:
             self._optimizer_patch.plain_zero_grad(set_to_none)
             return
-        for call in self.before_zero_grad:
-            call()
+        self.events.before_zero_grad.tell()
         self._skip_exchanged()
         if self._overlap is not None:
             self._overlap.refuse_given("zero_grad() was called")
@@ -561,8 +551,7 @@ class Loop:
 
     def _check(self) -> None:
         """Follow what the script has changed since the last step, or refuse it. May block."""
-        for call in self.before_step:
-            call()
+        self.events.before_step.tell()
         self._check_alive()
         if self.global_step.stride is None:
             refuse_outside_rounds(self.method)
@@ -614,8 +603,7 @@ class Loop:
         self.updates += not self.decisions.own_overflow
         if self.journal is not None:
             self.journal.stepped(self.steps, self.global_step.stride or 0)
-        for call in self.after_step:
-            call()
+        self.events.after_step.tell()
         if self.chooser is not None:
             self.chooser.after_step(self)
 
@@ -770,8 +758,7 @@ class Loop:
         try:
             if self.runner.error is not None:
                 raise self.runner.error
-            for call in self.before_finish:
-                call()
+            self.events.before_finish.tell()
             self._run_to_end()
             self.cautions.length(self.steps)
             self.after_last_step(self)

@@ -329,7 +329,7 @@ class UnexchangedCheck:
             warnings.warn(
                 f"{len(moved)} parameters ({', '.join(moved[:3])}) are trained but not exchanged, "
                 f"so each rank ends with its own. {instead}",
-                stacklevel=5,
+                stacklevel=6,
             )
 
 

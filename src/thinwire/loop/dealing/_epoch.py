@@ -28,6 +28,7 @@ from thinwire.loop.data._checks import expect_lookup
 from thinwire.loop.dealing._dealer import Dealer, order_digest
 from thinwire.loop.dealing._schedule import Schedule
 from thinwire.loop.dealing._source import loop_place
+from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.dealing._training import WATCHED, Training
 from thinwire.tasks.fingerprint import data_difference, data_fingerprint
 
@@ -143,7 +144,7 @@ class Epochs:
     ) -> Iterator[Iterable[Any]]:
         """Yield a run that the script reads straight from torch. It ends when the method changes,
         or else before the last batch, after which the counts would show no irregular step."""
-        division, after_switch = self._training.division, self._loop.after_switch
+        division = self._training.division
         # The loader's iterator, once for each batch of the run. A None on top ends the run.
         stack: list[Any] = [None] + [iter(own)] * (self.length - 1 - self._given)
         end_run = partial(stack.append, None)
@@ -156,11 +157,11 @@ class Epochs:
             return check()
 
         division.check_steps = check_steps
-        after_switch.append(end_run)
+        stop = self._loop.events.after_switch.listen(Listener.ON_DEMAND, end_run)
         try:
             yield map(next, iter(stack.pop, None))
         finally:
-            after_switch.remove(end_run)
+            stop()
             division.check_steps = lambda: None
             count_given()
 

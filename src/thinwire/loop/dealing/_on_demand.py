@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from thinwire.loop.core._loop import Loop
+from thinwire.loop.observer._listeners import Listener
 from thinwire.runtime.control import packed, unpacked
 from thinwire.wire._survivors import lost_ranks
 from thinwire.wire.base import ANY, Comm
@@ -168,7 +169,7 @@ class OnDemand:
         self._step_times: deque[float] = deque(maxlen=16)
         self._trips: deque[float] = deque(maxlen=32)
         self._open_if_by_speed()
-        loops[0].after_switch.append(self._open_if_by_speed)
+        loops[0].events.after_switch.listen(Listener.ON_DEMAND, self._open_if_by_speed)
 
     def _open_if_by_speed(self) -> None:
         """The desk waits for every rank's end, so all ranks must open, or none. They do, since they
@@ -180,7 +181,7 @@ class OnDemand:
         self.is_open = True
         if self._comm.rank:
             self._line = self._comm.start(lambda inner: inner, _TASK).wait()  # with the task's tags
-            first.before_finish.append(self._end)
+            first.events.before_finish.listen(Listener.ON_DEMAND, self._end)
         else:
             self._comm.start(self._desk.serve, _TASK)
             desks[first] = self._desk

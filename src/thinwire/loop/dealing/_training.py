@@ -10,6 +10,7 @@ from thinwire.loop.dealing._peers import Peers
 from thinwire.loop.dealing._source import LoopCheck
 from thinwire.loop.hooks._muted import LoopHook
 from thinwire.loop.launch import current_launch
+from thinwire.loop.observer._listeners import Listener
 from thinwire.methods import Method
 
 WATCHED = 3
@@ -75,8 +76,8 @@ class Training:
         self.division.keep_steps_equal(_NO_LOADER)
         for loop in loops:
             loop.decisions.count_skipped_steps(loop.method)
-        first.after_switch.append(self._follow_if_by_speed)
-        first.before_finish.append(self._finish)
+        first.events.after_switch.listen(Listener.ON_DEMAND, self._follow_if_by_speed)
+        first.events.before_finish.listen(Listener.ON_DEMAND, self._finish)
         self._follow_if_by_speed()
         self.set_in_step(True)
 
@@ -84,7 +85,7 @@ class Training:
         if self.deals and not self._is_following:
             self._is_following = True
             self._updates_before = self.updates
-            self.loops[0].after_step.append(self._after_step)
+            self.loops[0].events.after_step.listen(Listener.ON_DEMAND, self._after_step)
             self.peers.watch()
 
     @property

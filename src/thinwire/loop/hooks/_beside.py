@@ -34,8 +34,8 @@ def train_beside_others(
     undo.callback(_sharings.remove, sharing)
     sharing.before_waiting = partial(before_meeting, sharing)
     for loop in loops:
-        loop.before_step.append(partial(_before_step, sharing, loop))
-        loop.after_step.append(partial(_after_step, sharing))
+        loop.events.before_step.listen(Listener.OTHER_MODELS, partial(_before_step, sharing, loop))
+        loop.events.after_step.listen(Listener.OTHER_MODELS, partial(_after_step, sharing))
     if not loops[0].comm.simulated:  # there no rank can ask for the others' weights
         on_wrapper = partial(_before_wrapper, sharing)
         undo.callback(observer.before_wrapper.listen(Listener.OTHER_MODELS, on_wrapper))

@@ -93,7 +93,7 @@ class Waits:
         self._began: float | None = None
         self._this_step: list[tuple[tuple[str, str, str], float]] = []
         self._reported = bool(loop.comm.rank) or is_further
-        loop.after_step.append(self._after_step)
+        loop.events.after_step.listen(Listener.WAITS, self._after_step)
         undo.callback(observer.collective.listen(Listener.WAITS, self._on_collective))
         undo.callback(observer.end.listen(Listener.WAITS, self._on_end))
 

@@ -25,7 +25,8 @@ class Event(Generic[Function]):
 
     Args:
         order: the listeners that may hear of it; see `_listeners.py`.
-        attach: wraps what causes the event, and returns how to undo that.
+        attach: wraps what causes the event, and returns how to undo that. An event that thinwire's
+            own code tells needs none.
         by_name: whether scripts import those functions by name. Each new listener then has them
             looked for again, and hears only of the calls in its own thread.
 
@@ -36,7 +37,7 @@ class Event(Generic[Function]):
     def __init__(
         self,
         order: Sequence[Listener],
-        attach: Callable[[Event[Function]], Undo],
+        attach: Callable[[Event[Function]], Undo] = lambda _: lambda: None,
         by_name: bool = False,
     ):
         self.functions: tuple[Function, ...] = ()
@@ -50,7 +51,8 @@ class Event(Generic[Function]):
     def listen(self, listener: Listener, function: Function) -> Callable[[], None]:
         """Have the function hear of the event, and return how to stop that.
 
-        One listener may add several, as for each of a script's models.
+        One listener may add several, as for each of a script's models. `tell` calls those in the
+        order in which they came.
         """
         assert listener in self._order, f"give {listener} a place in this event's order"
         entry = _Entry(self._order.index(listener), function, this_thread())

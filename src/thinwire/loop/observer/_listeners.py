@@ -32,6 +32,8 @@ class Listener(Enum):
     OWN_WEIGHTS = "shared/_own_loop.py"  # gives a resumed rank its own weights for a saved mean
     FILES = "shared/_files.py"  # sees to it that a file holds that mean
     METHOD = "core/_loop.py"  # runs the method's program
+    SETTINGS = "auto/_suited.py"  # gives the method the settings that suit the training
+    UNEXCHANGED = "public.py"  # warns of parameters that are trained outside the method
     GRADIENTS = "gradients.py"  # exchanges before clipping, and agrees on overflows
     CATCHING_UP = "core/_catching_up.py"  # takes empty steps for those that the rank has skipped
     ON_DEMAND = "dealing/_loaders.py"  # gives faster ranks more batches
@@ -93,16 +95,39 @@ LOSS = (
     Listener.GOING_ON,
 )
 GRADIENTS = (Listener.GRADIENTS,)  # clipping, unscaling, and a GradScaler's step
-# `optimizer.step()` of a model that a method trains goes to `Loop.on_step`, which has the order of
-# what follows. These two come from torch's own step, of any optimizer. RECORD times that step, and
-# so is next to it.
+# A method's step lies between BEFORE_STEP and AFTER_STEP; see `_steps.py`. `auto` may change the
+# method after the listeners of either, so those of AFTER_STEP see the method that took the step.
+BEFORE_STEP = (
+    Listener.CATCHING_UP,  # answers the ranks that wait for this one, before it waits for them
+    Listener.SETTINGS,  # may restart the method
+    Listener.ONE_MODEL,  # takes the mean away, and offers the weights that another rank waits for
+    Listener.OTHER_MODELS,  # offers those of the other models
+    Listener.UNEQUAL,  # may wait for the ranks' reports, so all offers must have been made
+)
+# These two come from torch's own step, of any optimizer, which a method may take or leave out.
+# RECORD times that step, and so is next to it.
 BEFORE_UPDATE = (Listener.LAUNCHER, Listener.HOOKING, Listener.SERVED, Listener.RECORD)
 # A method that begins after a step comes last, so that it doesn't count that step.
 AFTER_UPDATE = (Listener.RECORD, Listener.POSITION, Listener.UNEQUAL, Listener.HOOKING)
+AFTER_STEP = (
+    # These only take note of the step.
+    Listener.CATCHING_UP,
+    Listener.UNEXCHANGED,
+    Listener.ONE_MODEL,
+    Listener.WAITS,
+    Listener.OTHER_MODELS,
+    Listener.POSITION,
+    Listener.UNEQUAL,  # ends the step's time, which includes their work
+    Listener.ON_DEMAND,  # may wait for a slower rank, which is no part of that time
+)
 SCALER_UPDATED = (Listener.GRADIENTS, Listener.POSITION)  # the former completes a skipped step
+BEFORE_ZERO_GRAD = (Listener.ONE_MODEL,)
 
 # The other events.
 
+AFTER_SWITCH = (Listener.ON_DEMAND,)
+# UNEQUAL holds its last meeting before ON_DEMAND tells the other ranks that this one has left.
+BEFORE_FINISH = (Listener.ONE_MODEL, Listener.UNEQUAL, Listener.ON_DEMAND)
 COLLECTIVE = (
     Listener.OWN_EXCHANGE,  # only counts, and only until a method has begun
     Listener.START,  # tells a rank that loads a checkpoint that this one waits elsewhere

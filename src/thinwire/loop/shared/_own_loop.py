@@ -58,7 +58,8 @@ def keep_one_model(loops: Sequence[Loop]) -> None:
         undo.callback(sharings.remove, sharing)
         undo.callback(before_waiting.remove, sharing.before_collective)
         undo.callback(watch_files(sharing))
-        loops[0].before_finish.append(partial(sharing.before_end, failed=False))
+        before_end = partial(sharing.before_end, failed=False)
+        loops[0].events.before_finish.listen(Listener.ONE_MODEL, before_end)
         last.after_last_step = partial(_end_alike, sharing=sharing)
 
 

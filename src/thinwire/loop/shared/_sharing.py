@@ -126,9 +126,10 @@ class Sharing:
         self._final: Weights | None = None
         self._last_mean: Mean | None = None  # a simulated script has no service that keeps it
         for loop in loops:
-            loop.before_zero_grad.append(self.hide)  # the training goes on from there
-            loop.before_step.append(self._before_step)
-            loop.after_step.append(functools.partial(self._after_step, loop))
+            # The training goes on from there.
+            loop.events.before_zero_grad.listen(Listener.ONE_MODEL, self.hide)
+            loop.events.before_step.listen(Listener.ONE_MODEL, self._before_step)
+            loop.events.after_step.listen(Listener.ONE_MODEL, functools.partial(self._after_step, loop))
             for mode in ("train", "eval") if hooked and has_modes(loop.optimizer) else ():
                 switch = self._switching(loop.optimizer, mode)
                 target = f"schedulefree.Optimizer.{mode}"

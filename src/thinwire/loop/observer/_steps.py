@@ -1,0 +1,112 @@
+"""The steps of an optimizer that a method has taken over: their two wrappers, and their events.
+
+    optimizer.step() ─► OptimizerPatch ─► Loop.on_step ─► StepEvents ─► the listeners
+
+Only the loop knows when a step begins and ends. Clipping may begin one, and a rank that catches up
+takes steps that its script never asks for. So the loop tells these events, and no wrapper does.
+"""
+
+from __future__ import annotations
+
+import types
+from collections.abc import Callable
+from typing import Any, TypeAlias
+
+import torch
+
+from thinwire._base.patching import substitute
+from thinwire._base.torch_internals import STEP_SCHEDULED, STEP_UNSCALES
+from thinwire.loop.observer import _listeners as order
+from thinwire.loop.observer._events import Event
+
+_Call: TypeAlias = Callable[[], object]
+
+
+class StepEvents:
+    """The events of one loop. They end with it, so a listener needn't stop.
+
+    Attributes:
+        before_zero_grad: the script has called `optimizer.zero_grad()`.
+        before_step: it has called `optimizer.step()`, or the gradients are exchanged early. So this
+            may come twice for one step.
+        after_step: the method has taken a step.
+        after_switch: the loop has got another method.
+        before_finish: the method is about to be run to its end.
+    """
+
+    def __init__(self) -> None:
+        self.before_zero_grad = Event[_Call](order.BEFORE_ZERO_GRAD)
+        self.before_step = Event[_Call](order.BEFORE_STEP)
+        self.after_step = Event[_Call](order.AFTER_STEP)
+        self.after_switch = Event[_Call](order.AFTER_SWITCH)
+        self.before_finish = Event[_Call](order.BEFORE_FINISH)
+
+
+class OptimizerPatch:
+    """Replaces `step` and `zero_grad` of one optimizer object, and gives them back.
+
+    Attributes:
+        optimizer: the script's optimizer.
+        plain_step: its original `step`.
+        plain_zero_grad: its original `zero_grad`.
+        keywords: what the script's last `step` was given beside a closure, such as Sophia's `bs`.
+    """
+
+    def __init__(self, optimizer: torch.optim.Optimizer):
+        self.optimizer = optimizer
+        self.plain_step: Callable[..., Any] = optimizer.step
+        self.plain_zero_grad: Callable[..., Any] = optimizer.zero_grad
+        self.keywords: dict[str, Any] = {}
+        self._plain_scaled = optimizer.__dict__.get(STEP_UNSCALES)
+
+    def begin(
+        self, on_step: Callable[[Any], Any], on_zero_grad: Callable[[bool], None], several: bool
+    ) -> None:
+        """Route `step` and `zero_grad` to these functions.
+
+        Args:
+            on_step: called with the closure or None; `step` returns its result.
+            on_zero_grad: called with `set_to_none`.
+            several: whether there are other ranks. A GradScaler then unscales and skips by itself
+                also where the optimizer could: it is to do so on all ranks alike.
+        """
+        untraced = torch.compiler.disable(on_step)  # a compiled step must not trace the method
+
+        def step(optimizer: torch.optim.Optimizer, closure: Any = None, **keywords: Any) -> Any:
+            self.keywords = keywords
+            return (untraced if torch.compiler.is_compiling() else on_step)(closure)
+
+        def zero_grad(optimizer: torch.optim.Optimizer, set_to_none: bool = True) -> None:
+            on_zero_grad(set_to_none)
+
+        # A learning-rate scheduler wraps `step` by its __func__, and marks what it has wrapped.
+        if getattr(self.plain_step, STEP_SCHEDULED, False):
+            step.__dict__[STEP_SCHEDULED] = True
+        own = self.optimizer
+        self._patches = [
+            substitute(f"torch.optim.Optimizer.{name}", types.MethodType(ours, own), on=own)
+            for name, ours in (("step", step), ("zero_grad", zero_grad))
+        ]
+        self._on_load = own.register_load_state_dict_post_hook(_match_strides)
+        if several:
+            own.__dict__[STEP_UNSCALES] = False
+
+    def end(self) -> None:
+        """Make the optimizer ordinary again."""
+        self._on_load.remove()
+        for undo in self._patches:  # where somebody has wrapped ours since, it stays and passes on
+            undo()
+        attributes = self.optimizer.__dict__
+        attributes.pop(STEP_UNSCALES, None)
+        if self._plain_scaled is not None:
+            attributes[STEP_UNSCALES] = self._plain_scaled
+
+
+def _match_strides(optimizer: torch.optim.Optimizer) -> None:
+    """Fused optimizers need a state with its parameter's strides; a stored one may be row-major."""
+    for param, state in optimizer.state.items():
+        if isinstance(param, torch.Tensor) and param.dim() > 1:
+            for key, x in state.items():
+                dense = isinstance(x, torch.Tensor) and x.layout is torch.strided
+                if dense and x.shape == param.shape and x.stride() != param.stride():
+                    state[key] = torch.empty_like(param, dtype=x.dtype, device=x.device).copy_(x)
