@@ -10,7 +10,7 @@ from typing import Any, cast
 
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
-from thinwire._base.patching import patch, this_thread
+from thinwire._base.patching import this_thread
 from thinwire.loop.core._division import Mode, Obstacle
 from thinwire.loop.core._running import running
 from thinwire.loop.data._loaders import is_plain
@@ -37,7 +37,7 @@ class DealtLoaders:
         self._epochs: Epochs | None = None
         self.undo = contextlib.ExitStack()
         self.undo.callback(observer.loader.listen(Listener.ON_DEMAND, self._iter))
-        self.undo.callback(patch("torch.load", load_without_stand_in))
+        self.undo.callback(observer.load.listen(Listener.ON_DEMAND, load_without_stand_in))
         self._thread = this_thread()
         self._watched_kinds: set[type] = set()
 

@@ -26,9 +26,10 @@ def step_restored(calls: list[Any], _: Any, *args: Any, **kwargs: Any) -> None:
             scheduler.step(*args, **kwargs)
 
 
-def load_without_stand_in(plain: Callable[..., Any], file: Any, *args: Any, **kwargs: Any) -> Any:
+def load_without_stand_in(plain: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """`torch.load`, which refuses such a file by default. All that it would have to import is then
     read as an object that does nothing, so loading still runs no code."""
+    file: Any = args[0] if args else kwargs.get("f")
     start = file.tell() if hasattr(file, "seekable") and file.seekable() else None
 
     def rewound() -> Any:
@@ -37,14 +38,15 @@ def load_without_stand_in(plain: Callable[..., Any], file: Any, *args: Any, **kw
         return file
 
     try:
-        return plain(file, *args, **kwargs)
+        return plain(*args, **kwargs)
     except pickle.UnpicklingError as refusal:
         try:
             names = torch.serialization.get_unsafe_globals_in_checkpoint(rewound())
             if _MARK not in names:
                 raise refusal
             with torch.serialization.safe_globals([(_inert(), name) for name in names]):
-                return _cleaned(plain(rewound(), *args, **kwargs))
+                rewound()
+                return _cleaned(plain(*args, **kwargs))
         except (pickle.UnpicklingError, ValueError, RuntimeError, OSError):
             raise refusal from None
 

@@ -14,6 +14,7 @@ class Listener(Enum):
     """A feature that follows the script. The value is its file."""
 
     START = "run/_starting.py"  # seeds the ranks, and compares their data at the first pass
+    RESUMING = "run/_resuming.py"  # stops ranks that have loaded different checkpoints
     LAUNCHER = "run/rank.py"  # refuses a script that trains where no method can act
     OWN_EXCHANGE = "run/_updates.py"  # finds one that sums its gradients by itself instead
     HOOKING = "run/_imposed.py"  # gives each DDP model the method, and logs the loss
@@ -140,6 +141,11 @@ COLLECTIVE = (
     Listener.UNEQUAL,  # compares shapes by a collective, so the ranks must have caught up
     Listener.GOING_ON,  # stands in for a lost rank in the script's own gather, and not that one
 )
+LOAD = (
+    Listener.RESUMING,  # notes what the script gets
+    Listener.ON_DEMAND,  # loads a checkpoint of 0.9.0 a second time, if torch has refused it
+)
+OPEN = (Listener.ONE_DISK,)  # also hears of a load, whose file it may have to fetch
 # For STOPPING, a file counts as saved when it has been written.
 WRITE = (Listener.STOPPING, Listener.UNEQUAL, Listener.FILES, Listener.RECORD)
 WRAPPING = (Listener.START, Listener.ONE_DISK, Listener.HOOKING, Listener.UNEQUAL)

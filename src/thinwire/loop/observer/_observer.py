@@ -30,6 +30,7 @@ from torch.optim.optimizer import (
 
 from thinwire._base.devices import note_activations
 from thinwire._base.held_signals import held_signals
+from thinwire._base.importing import when_imported
 from thinwire._base.patches import COLLECTIVES, WRITERS
 from thinwire._base.patching import patch, patch_everywhere, this_thread
 from thinwire._base.torch_internals import (
@@ -59,10 +60,13 @@ OnForward: TypeAlias = Callable[[Forward], object]
 _DATA = "torch.utils.data"
 _DDP = "torch.nn.parallel.DistributedDataParallel"
 _SCALER = "torch.GradScaler"
+_LOADERS = ("torch.load", "safetensors.torch.load_file")
+_OPENERS = ("builtins.open", "io.open", "tarfile.bltn_open", "bz2._builtin_open")
 
 
 class Observer:
-    """The events of a process. Those of one model come from `before_forward` and `after_forward`.
+    """The events of a process. Those of one model come from `before_forward` and `after_forward`,
+    and those of a method's steps from `StepEvents`.
 
     Attributes:
         loader: around `iter(loader)`.
@@ -86,6 +90,8 @@ class Observer:
         collective: around a collective of the script.
         buffers: around DDP's broadcast of a model's buffers.
         message: around a send to single ranks.
+        load: around `torch.load` and safetensors' `load_file`, in any thread.
+        open: around Python's `open`, whoever calls it, in any thread.
         write: around the writing of a file, with the writer's arguments and the file's name.
             Ctrl-C and SIGTERM wait until it has ended.
         wrapping: around DDP's constructor.
@@ -129,6 +135,8 @@ class Observer:
         self.collective = _distributed(order.COLLECTIVE, COLLECTIVES)
         self.buffers = _distributed(order.COLLECTIVE, "_broadcast_coalesced")
         self.message = _distributed(order.COLLECTIVE, "send batch_isend_irecv")
+        self.load = _around_readers(order.LOAD, _LOADERS)
+        self.open = _around_readers(order.OPEN, _OPENERS)
         self.write = Event[AroundWrite](order.WRITE, self._watch_writers, by_name=True)
         self.wrapping = _around(order.WRAPPING, f"{_DDP}.__init__")
         self.new_parameters = _around(order.NEW_PARAMETERS, "torch.optim.Optimizer.add_param_group")
@@ -289,6 +297,27 @@ class Observer:
 
 def _around(listeners: Sequence[Listener], target: str, owner: Any = None) -> Event[Around]:
     return Event[Around](listeners, lambda event: patch(target, event.around, on=owner))
+
+
+def _around_readers(listeners: Sequence[Listener], targets: Sequence[str]) -> Event[Around]:
+    """Each function is wrapped once the script has imported its module."""
+
+    def attach(event: Event[Around]) -> Undo:
+        undo = contextlib.ExitStack()
+        pending = set(targets)
+        undo.callback(pending.clear)
+
+        def wrap(target: str, module: Any) -> None:
+            if target in pending:
+                undo.callback(patch(target, event.around, on=module))
+                if wrapper := getattr(module, target.rpartition(".")[2], None):
+                    wrapper.__module__ = module.__name__  # so that a pool can pickle it
+
+        for target in targets:
+            when_imported(target.rpartition(".")[0], functools.partial(wrap, target))
+        return undo.close
+
+    return Event(listeners, attach)
 
 
 def _around_pass(target: str) -> Event[Around]:
