@@ -108,7 +108,7 @@ def _insists(frames: list[FrameType]) -> bool:
             if frame.f_locals.get("exist_ok"):
                 return False
         elif not frame.f_globals.get("__name__", "").startswith(
-            ("thinwire.run.", "thinwire._base.")
+            ("thinwire.run.", "thinwire._base.", "thinwire.loop.observer.")
         ):
             numbers = range(frame.f_lineno - _GUARD_LINES, frame.f_lineno + 1)
             lines = (linecache.getline(frame.f_code.co_filename, number) for number in numbers)

@@ -40,11 +40,11 @@ from thinwire.run._unedited._mailbox import Mailbox
 from thinwire.run._unedited._requests import HELD, INTERVALS, UNSENT, UNSHOWN, Setup, Use
 from thinwire.wire._waiting import is_waiting, waits_for_ranks
 
-_OPENERS = ("builtins.open", "io.open", "tarfile.bltn_open", "bz2._builtin_open")
 _NATIVE_READERS = ("torch.jit.load", "torch.from_file", "cv2.imread")
 
 _WRAPPERS = (
     "thinwire._base.patching",
+    "thinwire.loop.observer._events",
     "thinwire.run._unedited._folder_order",
     __name__,
 )
@@ -127,10 +127,7 @@ class OneFolder:
             undo.callback(patch_os(name, around))
         for name in ("exists", "isdir", "isfile"):  # Windows has its own, which don't call os.stat
             undo.callback(substitute(f"os.path.{name}", getattr(genericpath, name)))
-        for target in _OPENERS:
-            self._patch_later(target, self._open)
-        for module in ("builtins", "io"):
-            sys.modules[module].open.__module__ = module  # so that a pool can pickle it
+        undo.callback(observer.open.listen(Listener.ONE_DISK, self._open))
         for target in _NATIVE_READERS:
             self._patch_later(target, functools.partial(self._read, "read"))
         for target, position in NATIVE_WRITERS.items():

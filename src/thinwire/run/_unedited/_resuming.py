@@ -22,7 +22,6 @@ from torch import nn
 
 from thinwire._base.importing import when_imported
 from thinwire._base.observing import tell
-from thinwire._base.patching import patch
 from thinwire._base.printing import printable
 from thinwire.errors import InputError
 from thinwire.loop import rank, size
@@ -98,8 +97,7 @@ class Resuming:
 
     def install(self) -> None:
         """Call before the script's first line."""
-        self._loading.callback(patch("torch.load", self._on_load))
-        when_imported("safetensors.torch", self._watch_safetensors)
+        self._loading.callback(observer.load.listen(Listener.RESUMING, self._on_load))
         when_imported("accelerate.accelerator", self._count_waits)
 
     def on_start(self) -> None:
@@ -142,10 +140,6 @@ class Resuming:
                 f"rank {rank()} has loaded its optimizer from a checkpoint, and another rank has "
                 "not, so the method starts anew. Make sure that all ranks begin at the same step"
             )
-
-    def _watch_safetensors(self, module: Any) -> None:
-        if not self._has_started:
-            self._loading.callback(patch("safetensors.torch.load_file", self._on_load, on=module))
 
     def _on_load(self, plain: Any, *args: Any, **kwargs: Any) -> Any:
         content = plain(*args, **kwargs)
