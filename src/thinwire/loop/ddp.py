@@ -16,6 +16,7 @@ from thinwire._base.observing import tell
 from thinwire.errors import InputError
 from thinwire.loop.auto._suited import given_settings
 from thinwire.loop.base._control import Control
+from thinwire.loop.base._place import rank, size
 from thinwire.loop.base._wrappers import (
     ddp_in,
     group_of,
@@ -40,7 +41,6 @@ from thinwire.loop.hooks._script import (
 )
 from thinwire.loop.launch import current_launch
 from thinwire.loop.public import choose_method, distribute
-from thinwire.loop.base._place import rank, size
 from thinwire.methods import DDP, SSGD, Auto, Method
 from thinwire.methods._fitting import Facts, fitted, fitted_line
 from thinwire.runtime.frozen import note_origin

@@ -38,10 +38,10 @@ from thinwire.loop.core._steps import rules_for, takes_local_steps
 from thinwire.loop.gradients import watch_gradients
 from thinwire.loop.hooks._base import close_hooks, count_trainings, open_hooks
 from thinwire.loop.launch import counts_passes, current_launch
+from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.record._journal import Asked, Training, asked
 from thinwire.loop.record._start import start_journal
 from thinwire.loop.shared._own_loop import keep_one_model
-from thinwire.loop.observer._listeners import Listener
 from thinwire.methods import Auto, Continuous, Method, build_method, load_method
 from thinwire.methods._fitting import RULES, Facts, fitted
 from thinwire.methods.fit import check_optimizer

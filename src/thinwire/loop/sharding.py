@@ -28,6 +28,7 @@ from thinwire._base.observing import tell
 from thinwire.errors import InputError
 from thinwire.loop._position import Cursor, Pass, Position
 from thinwire.loop.base._generators import Generators, States
+from thinwire.loop.base._place import rank, size
 from thinwire.loop.data._checks import sharded_loaders
 from thinwire.loop.data._loaders import (
     Division,
@@ -37,7 +38,6 @@ from thinwire.loop.data._loaders import (
     tell_epoch,
 )
 from thinwire.loop.data._reader import AbstractDatasetProxy, Reader, batch_indices
-from thinwire.loop.base._place import rank, size
 from thinwire.seeds import seed_for
 from thinwire.tasks.fingerprint import data_difference, data_fingerprint, sample_digest
 

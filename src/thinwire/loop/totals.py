@@ -18,11 +18,11 @@ from torch.utils.data import DataLoader, IterableDataset
 from thinwire.errors import InputError
 from thinwire.loop.base._control import Control
 from thinwire.loop.base._generators import Generators
+from thinwire.loop.base._place import rank, size
 from thinwire.loop.core._catching_up import catch_up
 from thinwire.loop.core._running import running
 from thinwire.loop.data._checks import warn_of_unequal
 from thinwire.loop.data._loaders import Division, check_undivided, is_plain, made_generators
-from thinwire.loop.base._place import rank, size
 from thinwire.loop.record._journal import num_samples
 from thinwire.loop.sharding import ShardedLoader
 from thinwire.loop.shared._own_loop import shared_model

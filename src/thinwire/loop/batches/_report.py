@@ -12,6 +12,7 @@ import torch
 from torch import nn
 
 from thinwire._base import log
+from thinwire.loop.base._place import rank, size
 from thinwire.loop.batches._feed import Feed, has_batch_norm
 from thinwire.loop.batches._passes import GlobalBatch, Pass
 from thinwire.loop.batches._room import Room, RoomMeter
@@ -19,7 +20,6 @@ from thinwire.loop.batches._sizes import Sizes, Timing
 from thinwire.loop.batches._totals import Counts, unequal_total
 from thinwire.loop.batches._trial import Computation, Trial
 from thinwire.loop.core._division import Obstacle
-from thinwire.loop.base._place import rank, size
 from thinwire.tasks.fingerprint import data_fingerprint
 
 BATCH_NORM_LEAST = 8

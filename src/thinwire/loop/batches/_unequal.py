@@ -32,6 +32,7 @@ from thinwire._base.fibers import inside_backward
 from thinwire._base.observing import tell
 from thinwire._base.parts import Parts
 from thinwire._base.torch_internals import inside_join, tree_leaves, tree_map_only
+from thinwire.loop.base._place import rank, size
 from thinwire.loop.batches._balancer import Balancer, Policy
 from thinwire.loop.batches._coupling import couples_samples
 from thinwire.loop.batches._feed import Feed
@@ -60,7 +61,6 @@ from thinwire.loop.launch import current_launch
 from thinwire.loop.observer._calls import Collective, Forward
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
-from thinwire.loop.base._place import rank, size
 from thinwire.wire._lost import lost_hosts_are_allowed
 from thinwire.wire._survivors import lost_ranks
 

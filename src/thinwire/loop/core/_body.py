@@ -27,10 +27,10 @@ from thinwire._base.scattered import Scattered
 from thinwire._base.torch_internals import mark_stepped
 from thinwire.errors import NonFiniteError
 from thinwire.loop.base._optimizer import state_tensors
-from thinwire.loop.observer._steps import OptimizerPatch
 from thinwire.loop.core._backward import BackwardWatch
 from thinwire.loop.core._overlap import Overlap
 from thinwire.loop.core._states import Request, State
+from thinwire.loop.observer._steps import OptimizerPatch
 from thinwire.loop.record._journal import Journal, Values, say
 from thinwire.methods import Method
 from thinwire.methods._gap import Backward

@@ -28,8 +28,8 @@ from thinwire.loop.data._checks import expect_lookup
 from thinwire.loop.dealing._dealer import Dealer, order_digest
 from thinwire.loop.dealing._schedule import Schedule
 from thinwire.loop.dealing._source import loop_place
-from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.dealing._training import WATCHED, Training
+from thinwire.loop.observer._listeners import Listener
 from thinwire.tasks.fingerprint import data_difference, data_fingerprint
 
 _COLLECTIVE = Obstacle("the loop waits for all ranks in a collective of torch.distributed")

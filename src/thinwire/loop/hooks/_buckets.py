@@ -35,10 +35,10 @@ from thinwire.compress.cost import selection_work
 from thinwire.compress.rounding import sum_in_16_bits
 from thinwire.compress.warmup import num_warmed
 from thinwire.errors import InputError, NonFiniteError, ThinwireError
-from thinwire.loop.base._place import size
 from thinwire.loop.auto._suited import facts_of
 from thinwire.loop.base._control import Control, LoopComm, connect_ranks, disconnect
 from thinwire.loop.base._equalize import compare_models, send_missing
+from thinwire.loop.base._place import size
 from thinwire.loop.base._wrappers import group_of, ranks_of
 from thinwire.loop.core._length import TrainingLength
 from thinwire.loop.core._steps import check_scales

@@ -22,12 +22,12 @@ from thinwire.errors import InputError
 from thinwire.loop.base._control import Control
 from thinwire.loop.base._equalize import equalize, named_weights
 from thinwire.loop.base._optimizer import optimized
+from thinwire.loop.base._place import rank, size
 from thinwire.loop.base._wrappers import group_of, ranks_of
 from thinwire.loop.core._refuse import SavedOnBuckets, Unsuited, check
 from thinwire.loop.hooks._base import AbstractHook, hook_of, open_hooks
 from thinwire.loop.hooks._buckets import bucket_hook, has_other_hook
 from thinwire.loop.hooks._muted import LoopHook
-from thinwire.loop.base._place import rank, size
 from thinwire.methods import SSGD, Auto, Method
 from thinwire.methods._fitting import Facts, fitted, fitted_line, name_of, resumed_line
 

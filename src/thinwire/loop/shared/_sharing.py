@@ -129,7 +129,9 @@ class Sharing:
             # The training goes on from there.
             loop.events.before_zero_grad.listen(Listener.ONE_MODEL, self.hide)
             loop.events.before_step.listen(Listener.ONE_MODEL, self._before_step)
-            loop.events.after_step.listen(Listener.ONE_MODEL, functools.partial(self._after_step, loop))
+            loop.events.after_step.listen(
+                Listener.ONE_MODEL, functools.partial(self._after_step, loop)
+            )
             for mode in ("train", "eval") if hooked and has_modes(loop.optimizer) else ():
                 switch = self._switching(loop.optimizer, mode)
                 target = f"schedulefree.Optimizer.{mode}"
