@@ -77,6 +77,9 @@ DDP_HOOKS = "_comm_hooks"
 DDP_IGNORED = "_ddp_params_and_buffers_to_ignore"
 NOT_COMPILED = "_torchdynamo_disable"
 PARAMETERS = "_parameters"
+COMPILED_IN_PLACE = "_compiled_call_impl"
+FORWARD_PRE_HOOKS = "_forward_pre_hooks"
+FORWARD_HOOKS = "_forward_hooks"
 
 
 def find(path: str) -> Any:
@@ -264,7 +267,7 @@ def never_compile_frame(function: Any) -> None:
     getattr(frames, "skip_code", bool)(function.__code__)
 
 
-def never_compile(function: Any) -> None:
+def never_compile(function: Any, with_calls: bool = True) -> None:
     """Keep `torch.compile` out of a function and of all that it calls, unless it is inlined.
 
     torch 2.6 leaves out only the function itself, so that one makes its calls by `call_uncompiled`.
@@ -274,7 +277,8 @@ def never_compile(function: Any) -> None:
         return frames.skip_code(function.__code__)
     with contextlib.suppress(AttributeError):
         skip = frames._FrameAction.SKIP
-        frames.set_code_exec_strategy(function.__code__, frames._FrameExecStrategy(skip, skip))
+        calls = skip if with_calls else frames._FrameAction.DEFAULT
+        frames.set_code_exec_strategy(function.__code__, frames._FrameExecStrategy(skip, calls))
 
 
 _set_frame_callback = find("_C._dynamo.eval_frame.set_eval_frame") if BEFORE_2_7 else None
@@ -292,6 +296,20 @@ def call_uncompiled(function: Callable[..., Any], *args: Any) -> Any:
 
 
 never_compile(call_uncompiled)
+
+set_compiler = find("_C._dynamo.eval_frame.set_eval_frame") or (lambda _: None)
+"""Sets what compiles this thread's next frames, or None for nothing. Returns what did before."""
+
+
+def traces_whole_graph() -> bool:
+    """While `torch.compile` traces: whether it was given `fullgraph=True`."""
+    with contextlib.suppress(AttributeError):
+        return find("_dynamo.symbolic_convert.InstructionTranslator").current_tx().one_graph
+    return False
+
+
+# As by `torch.compiler.assume_constant_result`, which would import the compiler.
+vars(traces_whole_graph)["_dynamo_marked_constant"] = True
 
 
 def has_compiled() -> bool:
