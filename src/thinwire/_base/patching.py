@@ -53,6 +53,11 @@ class Patch:
         self._assign(value)
         return self
 
+    @property
+    def wrapper(self) -> Any:
+        """The value that is in place; None if the library lacks the name."""
+        return None if self._value is _ABSENT else self._value
+
     def _assign(self, value: Any) -> None:
         if isinstance(self._owner, type):
             if value is _ABSENT:
@@ -250,6 +255,8 @@ in_forked_children(_note_fork)
 def _wrapper_of(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
     import torch
 
+    from thinwire._base.torch_internals import never_compile
+
     if function in _arounds:
         return function
     if function not in _wrappers:
@@ -264,6 +271,8 @@ def _wrapper_of(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
                     call = functools.partial(around, name, call)
             return call(*args, **kwargs)
 
+        # A graph may hold a collective. Where it ends at the call, this runs as Python.
+        never_compile(wrapper)
         _wrappers[function], _arounds[wrapper] = wrapper, []
     return _wrappers[function]
 

@@ -471,8 +471,7 @@ class UnequalBatches:
         if is_early or current.current % _CHECK_INTERVAL == 0:
             self._num_checks += 1
             own = global_batch.sizes[balancer.hook.comm.rank]
-            check: Any = torch.compiler.disable(couples_samples)  # the whole step may be compiled
-            if check(tree_leaves(losses), own):
+            if couples_samples(tree_leaves(losses), own):
                 balancer.reporter.doubt = _COUPLED
 
     def _on_collective(self, make_call: Callable[[Collective], Any], call: Collective) -> Any:

@@ -275,15 +275,15 @@ class LoopBody:
         self.flat.grad_P.copy_(direction)
         self.flat.offer_grad()
         with on_trial(self.optimizer):
-            self._step(1.0)
+            self._step(1.0, is_trial=True)
 
-    def _step(self, lr_scale: float) -> None:
+    def _step(self, lr_scale: float, is_trial: bool = False) -> None:
         phases = self._phases
         before = "" if phases is None else phases.enter("apply")
         with self.around_step():
             self.flat.push()  # the program may have written them
             with rates_times(self.optimizer, lr_scale):
-                self.plain_step(**self._optimizer_patch.keywords)
+                self._optimizer_patch.update(is_trial)
             self.flat.pull()
         if phases is not None:
             phases.enter(before)

@@ -195,7 +195,7 @@ class FirstBatchCheck:
 
     def see(self, inputs: Any) -> None:
         """The model is about to be given these inputs, to train on them."""
-        if self._done or torch.compiler.is_compiling():
+        if self._done:
             return
         tensors = [leaf for leaf in tree_leaves(inputs) if isinstance(leaf, torch.Tensor)]
         if tensors:

@@ -2,7 +2,6 @@
 
 A hook of ours leads to connections and threads, which can be neither copied nor saved. So a model
 that has such hooks says by itself what a copy of it is made of: everything but them.
-`torch.compile` is kept out of them, or it would trace the method's program.
 """
 
 from __future__ import annotations
@@ -12,11 +11,18 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
-from thinwire._base.torch_internals import HOOK_TABLES, NOT_COMPILED
+from thinwire._base.torch_internals import (
+    COMPILED_IN_PLACE,
+    FORWARD_HOOKS,
+    FORWARD_PRE_HOOKS,
+    HOOK_TABLES,
+    never_compile,
+)
+from thinwire.loop.observer._calls import Kind, kind_of_pass
+from thinwire.loop.observer._compiler import is_in_whole_graph, passing_on, uncompiled
 
 _REDUCE = "__reduce_ex__"
 
@@ -48,17 +54,60 @@ def members(model: nn.Module) -> list[nn.Module]:
 class _Hook:
     """A function that is found again among a module's hooks."""
 
-    def __init__(self, function: Callable[..., Any], may_be_traced: bool = True):
+    def __init__(self, function: Callable[..., Any]):
         self.function = function
-        self._call: Any = function
-        if may_be_traced:
-            self._call = torch.compiler.disable(lambda *args: function(*args))
+        self.call = uncompiled(lambda *args: function(*args))
 
-    def __call__(self, *args: Any) -> Any:
-        return self._call(*args)
+    def __call__(self, module: nn.Module, *args: Any) -> Any:
+        # The compiler may inline this method, so a graph is whole if it returns early.
+        compiled = getattr(module, COMPILED_IN_PLACE, None)
+        if isinstance(compiled, _CompiledCall) and compiled.is_running:
+            return None
+        if is_in_whole_graph() and kind_of_pass(module) is not Kind.TRAINING:
+            return None  # an evaluation has got its weights by the event `compiled`
+        return self.call(module, *args)
 
 
-setattr(_Hook, NOT_COMPILED, True)  # a compiled model calls it as it is
+never_compile(_Hook.__call__)
+
+
+class _CompiledCall:
+    """Stands in for what `module.compile()` has made, whose graph may hold the module's hooks. Ours
+    are called around that graph instead."""
+
+    def __init__(self, module: nn.Module, plain: Callable[..., Any]):
+        self.plain = plain
+        self.is_running = False
+        self._module = module
+
+    @passing_on
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        was_running, self.is_running = self.is_running, True
+        try:
+            return call_between_hooks(self._module, self.plain, args, kwargs)
+        finally:
+            self.is_running = was_running
+
+
+@passing_on
+def call_between_hooks(
+    module: nn.Module, forward: Callable[..., Any], args: Any, kwargs: Any
+) -> Any:
+    """Make a forward pass, and call this file's hooks on the module in torch's place."""
+    output = None
+    try:
+        _call_hooks(module, FORWARD_PRE_HOOKS, args, kwargs)
+        output = forward(*args, **kwargs)
+    finally:
+        _call_hooks(module, FORWARD_HOOKS, args, kwargs, output)
+    return output
+
+
+@uncompiled
+def _call_hooks(module: nn.Module, table: str, *args: Any) -> None:
+    for hook in list(vars(module).get(table, {}).values()):
+        if isinstance(hook, _Hook):
+            hook.function(module, *args)
 
 
 def add_forward_pre_hook(
@@ -77,7 +126,7 @@ def add_forward_hook(model: nn.Module, hook: Callable[..., Any]) -> Callable[[],
 
 def add_state_dict_hook(model: nn.Module, hook: Callable[..., Any]) -> Callable[[], None]:
     """`register_state_dict_pre_hook`; returns how to remove it."""
-    ours = _Hook(hook, may_be_traced=False)
+    ours = _Hook(hook)
     return _add(model, lambda x: x.register_state_dict_pre_hook(ours))
 
 
@@ -91,12 +140,17 @@ def _add(model: nn.Module, register: Callable[[nn.Module], RemovableHandle]) -> 
     handles = [(member, register(member)) for member in members(model)]
     for member, _ in handles:
         member.__dict__[_REDUCE] = types.MethodType(_reduce, member)
+        compiled = vars(member).get(COMPILED_IN_PLACE)
+        if compiled is not None and not isinstance(compiled, _CompiledCall):
+            vars(member)[COMPILED_IN_PLACE] = _CompiledCall(member, compiled)
 
     def remove_and_forget() -> None:
         for member, handle in handles:
             handle.remove()
             if not hooks_on(member):
                 member.__dict__.pop(_REDUCE, None)
+                if isinstance(compiled := vars(member).get(COMPILED_IN_PLACE), _CompiledCall):
+                    vars(member)[COMPILED_IN_PLACE] = compiled.plain
 
     return remove_and_forget
 

@@ -6,7 +6,7 @@
 
 A name is wrapped only while its event has a listener. `Observer` has the events in the order of a
 step. The listeners of an event that goes *around* a call get the function that they are to call,
-and then the call's arguments.
+and then the call's arguments. `_compiler.py` keeps `torch.compile` out of all that.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from thinwire._base.devices import note_activations
 from thinwire._base.held_signals import held_signals
 from thinwire._base.importing import when_imported
 from thinwire._base.patches import COLLECTIVES, WRITERS
-from thinwire._base.patching import patch, patch_everywhere, this_thread
+from thinwire._base.patching import patch_everywhere, this_thread
 from thinwire._base.torch_internals import (
     CLIP,
     COMPILED_CALL,
@@ -43,11 +43,13 @@ from thinwire._base.torch_internals import (
 )
 from thinwire.loop.observer import _listeners as order
 from thinwire.loop.observer._calls import Collective, Forward
+from thinwire.loop.observer._compiler import passing_on, uncompiled, wrap
 from thinwire.loop.observer._events import Event, Undo
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._model_hooks import (
     add_forward_hook,
     add_forward_pre_hook,
+    call_between_hooks,
     hooks_on,
     members,
 )
@@ -111,25 +113,25 @@ class Observer:
             order.AFTER_WRAPPER, self._wrapper_call.use
         )
         self.compiled = Event[Callable[[], object]](
-            order.COMPILED, lambda _: patch(COMPILED_CALL, self._on_compiled)
+            order.COMPILED, lambda _: wrap(COMPILED_CALL, self._on_compiled)
         )
 
-        self._scale = _Shared(lambda: patch(f"{_SCALER}.scale", self._on_scale))
+        self._scale = _Shared(lambda: wrap(f"{_SCALER}.scale", self._on_scale))
         self.scaling = Event[Callable[[torch.GradScaler], object]](order.SCALING, self._scale.use)
         self.backward = _around_pass("torch.autograd.backward")
         self.gradient = _around_pass("torch.autograd.grad")
         self.loss = Event[Callable[[torch.Tensor], object]](order.LOSS, self._watch_losses)
         self.clipping = Event[Callable[[list[torch.Tensor]], list[torch.Tensor]]](
-            order.GRADIENTS, lambda _: patch(CLIP, self._on_clipping)
+            order.GRADIENTS, lambda _: wrap(CLIP, self._on_clipping)
         )
         self.unscaling = _around(order.GRADIENTS, UNSCALE)
         self.scaler_stepped = Event[Callable[[torch.optim.Optimizer], object]](
-            order.GRADIENTS, lambda _: patch(f"{_SCALER}.step", self._on_scaler_step)
+            order.GRADIENTS, lambda _: wrap(f"{_SCALER}.step", self._on_scaler_step)
         )
         self.before_update = _on_step(order.BEFORE_UPDATE, register_optimizer_step_pre_hook)
         self.after_update = _on_step(order.AFTER_UPDATE, register_optimizer_step_post_hook)
         self.scaler_updated = Event[Callable[[], object]](
-            order.SCALER_UPDATED, lambda _: patch(f"{_SCALER}.update", self._on_scaler_update)
+            order.SCALER_UPDATED, lambda _: wrap(f"{_SCALER}.update", self._on_scaler_update)
         )
 
         self.collective = _distributed(order.COLLECTIVE, COLLECTIVES)
@@ -167,52 +169,47 @@ class Observer:
     def _watch_wrappers(self) -> Undo:
         called: weakref.WeakSet[nn.Module] = weakref.WeakSet()  # those on their way to `forward`
 
+        @uncompiled
         def begin(ddp: nn.Module, args: Any, kwargs: Any) -> None:
             self.before_wrapper.tell(Forward.of(ddp, args, kwargs))
-            called.add(ddp)
 
+        @uncompiled
         def end(ddp: nn.Module, args: Any, kwargs: Any, output: Any) -> None:
             self.after_wrapper.tell(Forward.of(ddp, args, kwargs), output)
 
-        def arrive(ddp: nn.Module) -> bool:
+        @uncompiled
+        def begin_call(ddp: nn.Module, args: Any, kwargs: Any) -> None:
+            begin(ddp, args, kwargs)
+            called.add(ddp)
+
+        @uncompiled
+        def has_come_by_call(ddp: nn.Module) -> bool:
             was_called = ddp in called
             called.discard(ddp)
             return was_called
 
-        has_come_by_call: Any = torch.compiler.disable(arrive)
-        before: Any = torch.compiler.disable(begin)
-        after: Any = torch.compiler.disable(end)
-
-        # A compiler may trace this function, so it hands nothing of thinwire's from call to call.
+        @passing_on
         def call(plain: Any, ddp: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
-            before(ddp, args, kwargs)
+            begin_call(ddp, args, kwargs)
             output = plain(ddp, *args, **kwargs)
-            after(ddp, args, kwargs, output)
+            end(ddp, args, kwargs, output)
             return output
 
+        @passing_on
         def forward(plain: Any, ddp: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
             if has_come_by_call(ddp):
                 return plain(ddp, *args, **kwargs)
-            return self._on_direct_forward(plain, ddp, args, kwargs)
+            # DDP trains as well through `ddp.forward(x)`, for which torch calls none of its hooks.
+            # Only thinwire's are made up for, since the script's own would not have run.
+            begin(ddp, args, kwargs)
+            output = call_between_hooks(ddp, functools.partial(plain, ddp), args, kwargs)
+            end(ddp, args, kwargs, output)
+            return output
 
         undo = contextlib.ExitStack()
-        undo.callback(patch(f"{_DDP}.__call__", call))
-        undo.callback(patch(f"{_DDP}.forward", forward))
+        undo.callback(wrap(f"{_DDP}.__call__", call, passes_on=True))
+        undo.callback(wrap(f"{_DDP}.forward", forward, passes_on=True))
         return undo.close
-
-    def _on_direct_forward(self, plain: Any, ddp: nn.Module, args: Any, kwargs: Any) -> Any:
-        """DDP trains as well through `ddp.forward(x)`, for which torch calls none of its hooks.
-        Only thinwire's are made up for, since the script's own would not have run."""
-        self.before_wrapper.tell(Forward.of(ddp, args, kwargs))
-        try:
-            if (before := _hook_of(ddp, _BeforeForward)) is not None:
-                before(ddp, args, kwargs)
-            output = plain(ddp, *args, **kwargs)
-        finally:
-            if (after := _hook_of(ddp, _AfterForward)) is not None:
-                after()
-        self.after_wrapper.tell(Forward.of(ddp, args, kwargs), output)
-        return output
 
     def _on_compiled(self, plain: Any, compiler: Any) -> Any:
         if callable(compiler):  # `torch.compiler.disable` comes here too, without one
@@ -228,7 +225,7 @@ class Observer:
 
     def _watch_losses(self, _: object) -> Undo:
         undo = contextlib.ExitStack()
-        undo.callback(patch("torch.Tensor.backward", self._on_backward))
+        undo.callback(wrap("torch.Tensor.backward", self._on_backward))
         undo.callback(self._scale.use())
         return undo.close
 
@@ -296,7 +293,7 @@ class Observer:
 
 
 def _around(listeners: Sequence[Listener], target: str, owner: Any = None) -> Event[Around]:
-    return Event[Around](listeners, lambda event: patch(target, event.around, on=owner))
+    return Event[Around](listeners, lambda event: wrap(target, event.around, on=owner))
 
 
 def _around_readers(listeners: Sequence[Listener], targets: Sequence[str]) -> Event[Around]:
@@ -307,14 +304,14 @@ def _around_readers(listeners: Sequence[Listener], targets: Sequence[str]) -> Ev
         pending = set(targets)
         undo.callback(pending.clear)
 
-        def wrap(target: str, module: Any) -> None:
+        def on_import(target: str, module: Any) -> None:
             if target in pending:
-                undo.callback(patch(target, event.around, on=module))
+                undo.callback(wrap(target, event.around, on=module))
                 if wrapper := getattr(module, target.rpartition(".")[2], None):
                     wrapper.__module__ = module.__name__  # so that a pool can pickle it
 
         for target in targets:
-            when_imported(target.rpartition(".")[0], functools.partial(wrap, target))
+            when_imported(target.rpartition(".")[0], functools.partial(on_import, target))
         return undo.close
 
     return Event(listeners, attach)
@@ -337,14 +334,14 @@ def _around_pass(target: str) -> Event[Around]:
         finally:
             handed_over.discard(thread)
 
-    return Event[Around](order.BACKWARD, lambda x: patch(target, functools.partial(once, x)))
+    return Event[Around](order.BACKWARD, lambda x: wrap(target, functools.partial(once, x)))
 
 
 def _on_step(
     listeners: Sequence[Listener], register: Callable[..., Any]
 ) -> Event[Callable[[torch.optim.Optimizer], object]]:
     def attach(event: Event[Any]) -> Undo:
-        return register(lambda optimizer, *_: event.tell(optimizer)).remove
+        return register(uncompiled(lambda optimizer, *_: event.tell(optimizer))).remove
 
     return Event(listeners, attach)
 

@@ -18,8 +18,9 @@ import torch
 from torch import nn
 
 from thinwire._base.patching import this_thread
-from thinwire._base.torch_internals import PARAMETERS
+from thinwire._base.torch_internals import PARAMETERS, never_compile
 from thinwire.loop.observer._calls import Kind, kind_of_pass, may_train
+from thinwire.loop.observer._compiler import uncompiled
 
 
 class _Parameters(dict[str, Any]):
@@ -37,6 +38,9 @@ class _Parameters(dict[str, Any]):
     def __reduce_ex__(self, _: Any) -> Any:
         """A copy or a file of the model gets a class that `torch.load` accepts."""
         return OrderedDict, (), None, None, iter(self.items())
+
+
+never_compile(_Parameters.__getitem__)  # a graph may still inline it
 
 
 def _copy(source: dict[str, Any], target: dict[str, Any]) -> None:
@@ -58,7 +62,7 @@ class Reads:
 
     def __init__(self, model: nn.Module, listener: Callable[[Kind], None]):
         self._model = model
-        self._listener: Any = torch.compiler.disable(lambda kind: listener(kind))
+        self._listener = listener
         self._thread = this_thread()
         self._is_started = False
         self._last_modes: tuple[bool, bool] | None = None
@@ -99,6 +103,7 @@ class Reads:
             self._tell()
             self.stop()  # or the code would be compiled once for each class of dict
 
+    @uncompiled
     def _on_read(self, param: torch.Tensor) -> None:
         modes = self._model.training, may_train()
         if modes == self._last_modes:

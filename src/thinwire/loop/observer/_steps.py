@@ -8,6 +8,7 @@ takes steps that its script never asks for. So the loop tells these events, and 
 
 from __future__ import annotations
 
+import functools
 import types
 from collections.abc import Callable
 from typing import Any, TypeAlias
@@ -15,8 +16,9 @@ from typing import Any, TypeAlias
 import torch
 
 from thinwire._base.patching import substitute
-from thinwire._base.torch_internals import STEP_SCHEDULED, STEP_UNSCALES
+from thinwire._base.torch_internals import STEP_SCHEDULED, STEP_UNSCALES, set_compiler
 from thinwire.loop.observer import _listeners as order
+from thinwire.loop.observer._compiler import call_with, passing_on, uncompiled
 from thinwire.loop.observer._events import Event
 
 _Call: TypeAlias = Callable[[], object]
@@ -58,6 +60,7 @@ class OptimizerPatch:
         self.plain_zero_grad: Callable[..., Any] = optimizer.zero_grad
         self.keywords: dict[str, Any] = {}
         self._plain_scaled = optimizer.__dict__.get(STEP_UNSCALES)
+        self._compiler: Any = None  # under which the script has called the step that is under way
 
     def begin(
         self, on_step: Callable[[Any], Any], on_zero_grad: Callable[[bool], None], several: bool
@@ -70,12 +73,21 @@ class OptimizerPatch:
             several: whether there are other ranks. A GradScaler then unscales and skips by itself
                 also where the optimizer could: it is to do so on all ranks alike.
         """
-        untraced = torch.compiler.disable(on_step)  # a compiled step must not trace the method
 
+        @passing_on
         def step(optimizer: torch.optim.Optimizer, closure: Any = None, **keywords: Any) -> Any:
             self.keywords = keywords
-            return (untraced if torch.compiler.is_compiling() else on_step)(closure)
+            compiler = set_compiler(None)
+            outer, self._compiler = self._compiler, compiler
+            if closure is not None and compiler is not None:
+                closure = functools.partial(call_with, compiler, closure)
+            try:
+                return on_step(closure)
+            finally:
+                self._compiler = outer
+                set_compiler(compiler)
 
+        @uncompiled
         def zero_grad(optimizer: torch.optim.Optimizer, set_to_none: bool = True) -> None:
             on_zero_grad(set_to_none)
 
@@ -90,6 +102,11 @@ class OptimizerPatch:
         self._on_load = own.register_load_state_dict_post_hook(_match_strides)
         if several:
             own.__dict__[STEP_UNSCALES] = False
+
+    def update(self, is_trial: bool = False) -> None:
+        """Take the optimizer's own step, which is compiled if the script's call is. A step on trial
+        never is, since its copy of the state would need a graph of its own."""
+        call_with(None if is_trial else self._compiler, self.plain_step, **self.keywords)
 
     def end(self) -> None:
         """Make the optimizer ordinary again."""
