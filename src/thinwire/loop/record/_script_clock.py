@@ -17,8 +17,6 @@ from collections.abc import Callable, Iterator
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
-import torch
-
 from thinwire._base.fibers import inside_backward
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
@@ -112,11 +110,9 @@ class ScriptClock:
         """Time the script's files, and if asked the optimizers' steps, until `undo` closes."""
         undo.callback(observer.write.listen(Listener.RECORD, self._on_write))
         if updates:
-            # A script may compile its optimizer's step, and with it the hooks.
-            before: Any = torch.compiler.disable(lambda _: self._on_update(Activity.UPDATING))
-            after: Any = torch.compiler.disable(lambda _: self._on_update(Activity.AFTER_UPDATE))
-            undo.callback(observer.before_update.listen(Listener.RECORD, before))
-            undo.callback(observer.after_update.listen(Listener.RECORD, after))
+            before, after = observer.before_update.listen, observer.after_update.listen
+            undo.callback(before(Listener.RECORD, lambda _: self._on_update(Activity.UPDATING)))
+            undo.callback(after(Listener.RECORD, lambda _: self._on_update(Activity.AFTER_UPDATE)))
 
     def train(self) -> None:
         """A training forward pass begins. The first one starts the clock."""
