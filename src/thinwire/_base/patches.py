@@ -274,6 +274,7 @@ register(
         "skip",
     ),
     Row(_DDP, "__init__ __call__", "to add the method"),
+    Row("torch.optim.Optimizer", "step add_param_group", "to see a `step` that a script has kept"),
     Row(
         "torch.nn.parallel.distributed",
         "_sync_module_states",

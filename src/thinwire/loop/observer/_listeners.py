@@ -149,5 +149,5 @@ OPEN = (Listener.ONE_DISK,)  # also hears of a load, whose file it may have to f
 # For STOPPING, a file counts as saved when it has been written.
 WRITE = (Listener.STOPPING, Listener.UNEQUAL, Listener.FILES, Listener.RECORD)
 WRAPPING = (Listener.START, Listener.ONE_DISK, Listener.HOOKING, Listener.UNEQUAL)
-NEW_PARAMETERS = (Listener.OPTIMIZERS, Listener.UNEQUAL)
+NEW_PARAMETERS = (Listener.HOOKING, Listener.OPTIMIZERS, Listener.UNEQUAL)
 END = (Listener.WAITS,)

@@ -18,10 +18,15 @@ import torch
 from thinwire._base.patching import substitute
 from thinwire._base.torch_internals import STEP_SCHEDULED, STEP_UNSCALES, set_compiler
 from thinwire.loop.observer import _listeners as order
-from thinwire.loop.observer._compiler import call_with, passing_on, uncompiled
+from thinwire.loop.observer._compiler import call_with, passing_on, uncompiled, wrap
 from thinwire.loop.observer._events import Event
 
 _Call: TypeAlias = Callable[[], object]
+
+_ROUTED = "_thinwire_routed"
+
+_patches: dict[int, OptimizerPatch] = {}
+"""By the `id` of an optimizer: the patch that takes its own step."""
 
 
 class StepEvents:
@@ -60,7 +65,11 @@ class OptimizerPatch:
         self.plain_zero_grad: Callable[..., Any] = optimizer.zero_grad
         self.keywords: dict[str, Any] = {}
         self._plain_scaled = optimizer.__dict__.get(STEP_UNSCALES)
-        self._compiler: Any = None  # under which the script has called the step that is under way
+        # Of the step under way: the compiler under which the script has called it, and the
+        # function that it has called, if that isn't ours.
+        self._compiler: Any = None
+        self._kept_step: Callable[..., Any] | None = None
+        self._is_updating = False
 
     def begin(
         self, on_step: Callable[[Any], Any], on_zero_grad: Callable[[bool], None], several: bool
@@ -99,6 +108,8 @@ class OptimizerPatch:
             substitute(f"torch.optim.Optimizer.{name}", types.MethodType(ours, own), on=own)
             for name, ours in (("step", step), ("zero_grad", zero_grad))
         ]
+        self._step = step
+        _patches.setdefault(id(own), self)
         self._on_load = own.register_load_state_dict_post_hook(_match_strides)
         if several:
             own.__dict__[STEP_UNSCALES] = False
@@ -106,17 +117,56 @@ class OptimizerPatch:
     def update(self, is_trial: bool = False) -> None:
         """Take the optimizer's own step, which is compiled if the script's call is. A step on trial
         never is, since its copy of the state would need a graph of its own."""
-        call_with(None if is_trial else self._compiler, self.plain_step, **self.keywords)
+        step = self._kept_step or self.plain_step
+        was_updating, self._is_updating = self._is_updating, True
+        try:
+            call_with(None if is_trial else self._compiler, step, **self.keywords)
+        finally:
+            self._is_updating = was_updating
+
+    @passing_on
+    def on_class_step(self, plain: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """The `step` of the optimizer's class is called: by `update`, or else by the script."""
+        if self._is_updating:
+            return plain(self.optimizer, *args, **kwargs)
+        outer, self._kept_step = self._kept_step, types.MethodType(plain, self.optimizer)
+        try:
+            return self._step(self.optimizer, *args, **kwargs)
+        finally:
+            self._kept_step = outer
 
     def end(self) -> None:
         """Make the optimizer ordinary again."""
         self._on_load.remove()
+        if _patches.get(id(self.optimizer)) is self:
+            del _patches[id(self.optimizer)]
         for undo in self._patches:  # where somebody has wrapped ours since, it stays and passes on
             undo()
         attributes = self.optimizer.__dict__
         attributes.pop(STEP_UNSCALES, None)
         if self._plain_scaled is not None:
             attributes[STEP_UNSCALES] = self._plain_scaled
+
+
+def route_kept_steps(plain: Callable[..., None], optimizer: Any, *args: Any, **kwargs: Any) -> None:
+    """Goes around `add_param_group`, and so hears of each new optimizer.
+
+    A script may keep its optimizer's `step` before the method begins, as in
+    `step = torch.compile(optimizer.step)`. That call would miss the patch of the object, and each
+    rank would train by itself. So the class's `step` leads to that patch too.
+    """
+    kind = type(optimizer)
+    if not getattr(kind.step, _ROUTED, False):
+        wrap("torch.optim.Optimizer.step", _on_class_step, on=kind, passes_on=True)
+        setattr(kind.step, _ROUTED, True)
+    plain(optimizer, *args, **kwargs)
+
+
+@passing_on
+def _on_class_step(plain: Callable[..., Any], optimizer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    if (patch := _patches.get(id(optimizer))) is None:
+        return plain(optimizer, *args, **kwargs)
+    return patch.on_class_step(plain, *args, **kwargs)
 
 
 def _match_strides(optimizer: torch.optim.Optimizer) -> None:
