@@ -45,6 +45,7 @@ from thinwire.loop.interface import (
     open_hooks,
     optimized,
     optimizers_of,
+    route_kept_steps,
     running,
     tell_of_equal_steps,
     watch_loads,
@@ -91,6 +92,7 @@ def impose(
     # The baseline `ddp` keeps PyTorch's first broadcast.
     wrap = functools.partial(_wrap, spec.name != "ddp", kind in (Auto, Continuous))
     observer.wrapping.listen(Listener.HOOKING, wrap)
+    observer.new_parameters.listen(Listener.HOOKING, route_kept_steps)
     add_trainer_callback()
     when_imported("accelerate.accelerator", _watch_accelerators)
     for name in LIGHTNINGS:
