@@ -22,7 +22,6 @@ from thinwire._base.system.processes import run_again_for_scripts
 from thinwire._version import __version__
 from thinwire.cli._help import ADVICE, Verbs
 from thinwire.cli._programs import RunCommand
-from thinwire.cli._sharing import share
 from thinwire.cli._streams import close_streams, prepare_streams
 from thinwire.errors import ThinwireError
 
@@ -44,7 +43,7 @@ def _options(
 ) -> None: ...
 
 
-def _app_with_share() -> typer.Typer:
+def _empty_app() -> typer.Typer:
     app = typer.Typer(
         name="thinwire",
         cls=Verbs,
@@ -60,6 +59,13 @@ def _app_with_share() -> typer.Typer:
         "pip doesn't install.",
     )
     app.callback()(_options)
+    return app
+
+
+def _app_with_share() -> typer.Typer:
+    from thinwire.cli._sharing import share
+
+    app = _empty_app()
     app.command(cls=RunCommand)(share)
     return app
 
@@ -124,6 +130,12 @@ def _app_for(arguments: list[str]) -> typer.Typer:
     verb = arguments[0] if arguments else ""
     if verb == "share":
         return _app_with_share()
+    if verb == "run":  # every rank starts by it
+        from thinwire.cli.running import run
+
+        app = _empty_app()
+        app.command(cls=RunCommand)(run)
+        return app
     app = _whole_app()
     narrow = copy.copy(app)
     narrow.registered_groups = [group for group in app.registered_groups if group.name == verb]

@@ -22,7 +22,6 @@ from thinwire.cli.everyday import (
     TaskOption,
     given_settings,
 )
-from thinwire.cli.simulating import simulate_script
 from thinwire.errors import InputError
 from thinwire.wire._invitations.address import DEFAULT_PORT, Address
 
@@ -205,6 +204,8 @@ def run(
     """
     if cluster:  # the same as `simulate`; the manual of 0.11.0 shows it, so it stays for a release
         refuse_others(context, _SCRIPT_OPTIONS, "with --cluster, which runs a script")
+        from thinwire.cli.simulating import simulate_script
+
         return simulate_script(what or [], cluster, workers, link_model, deadline, seed, out)
     if split and context.get_parameter_source("method") is ParameterSource.COMMANDLINE:
         raise _both(method)
