@@ -5,18 +5,20 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import ClassVar, Literal
+from typing import TYPE_CHECKING, ClassVar, Literal
 
 import torch
 
-from thinwire.coded import GradientCode, cyclic_gradients, ignored_gradients, repeated_gradients
 from thinwire.errors import InputError
 from thinwire.methods.base import Method, Paper, Traits, Tuned
 from thinwire.wire.base import ANY, Work
 from thinwire.worker import Server, Worker
 from thinwire.worker.server import Taken
 
-_CODES = {"repeated": repeated_gradients, "cyclic": cyclic_gradients, "ignore": ignored_gradients}
+if TYPE_CHECKING:
+    from thinwire.coded import GradientCode
+
+_CODES = ("repeated", "cyclic", "ignore")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,7 +79,11 @@ class GradientCoding(Method):
         return self.num_servers
 
     def _code(self, size: int) -> GradientCode:
-        return _CODES[self.code](size, self.stragglers if size > 1 else 0)
+        # Here, because every rank imports all methods.
+        from thinwire.coded import cyclic_gradients, ignored_gradients, repeated_gradients
+
+        codes = (repeated_gradients, cyclic_gradients, ignored_gradients)
+        return codes[_CODES.index(self.code)](size, self.stragglers if size > 1 else 0)
 
     def worker(self, w: Worker) -> None:
         """See `Method`."""
