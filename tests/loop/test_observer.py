@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import json
+import pickle
 import re
 import subprocess
 import sys
@@ -19,7 +20,10 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
+import thinwire as tw
 import thinwire.loop
+from thinwire.loop.core._running import running
+from thinwire.loop.dealing._loaders import DealtLoaders
 from thinwire.loop.observer._calls import Kind
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
@@ -30,9 +34,9 @@ SOURCES = {path: path.read_text() for x in (LOOP, UNEDITED) for path in x.rglob(
 
 
 def noting(calls, name):
-    def around(plain, *args):
+    def around(plain, *args, **kwargs):
         calls.append(name)
-        return plain(*args)
+        return plain(*args, **kwargs)
 
     return around
 
@@ -134,6 +138,52 @@ def test_each_listener_hears_of_the_files_of_its_own_thread(tmp_path):
     assert calls == [Listener.STOPPING, Listener.FILES]
 
 
+def test_a_methods_step_goes_around_torchs_and_keeps_the_written_order():
+    model, heard = nn.Linear(1, 1), []
+    optimizer = torch.optim.SGD(model.parameters())
+    with tw.distribute(model, optimizer), contextlib.ExitStack() as undo:
+        events = running[0].events
+        expected = [
+            (events.before_zero_grad, Listener.ONE_MODEL),
+            (events.before_step, Listener.CATCHING_UP),
+            (events.before_step, Listener.UNEQUAL),
+            (observer.before_update, Listener.HOOKING),
+            (observer.after_update, Listener.HOOKING),
+            (events.after_step, Listener.UNEQUAL),
+            (events.after_step, Listener.ON_DEMAND),
+            (events.before_finish, Listener.UNEQUAL),
+            (events.before_finish, Listener.ON_DEMAND),
+        ]
+        for pair in reversed(expected):
+            undo.callback(pair[0].listen(pair[1], lambda *_, pair=pair: heard.append(pair)))
+        optimizer.zero_grad()
+        model(torch.ones(1)).backward()
+        optimizer.step()
+        tw.finish()
+    assert heard == expected
+
+
+def test_a_load_has_one_wrapper_and_comes_before_its_open(tmp_path):
+    torch.save(7, file := tmp_path / "file")
+    calls, plain = [], (torch.load, open)
+    with contextlib.ExitStack() as undo:
+        undo.callback(observer.open.listen(Listener.ONE_DISK, noting(calls, Listener.ONE_DISK)))
+        for listener in (Listener.ON_DEMAND, Listener.RESUMING):
+            undo.callback(observer.load.listen(listener, noting(calls, listener)))
+        assert (torch.load.__wrapped__, open.__wrapped__) == plain
+        assert pickle.loads(pickle.dumps((torch.load, open))) == (torch.load, open)
+        calls.clear()
+        assert torch.load(file) == 7
+        assert calls[:3] == [Listener.RESUMING, Listener.ON_DEMAND, Listener.ONE_DISK]
+    assert (torch.load, open) == plain
+
+
+def test_a_file_to_load_may_be_given_by_its_keyword(tmp_path):
+    torch.save(7, tmp_path / "file")
+    with DealtLoaders().undo:
+        assert torch.load(f=tmp_path / "file") == 7
+
+
 @pytest.mark.parametrize("listener", Listener)
 def test_each_listener_names_a_file_in_which_it_listens(listener):
     folder, _, name = listener.value.partition("/")
@@ -146,15 +196,17 @@ def test_only_the_observer_asks_what_a_pass_is_or_wraps_the_calls_of_a_step():
     assert asking == ["_calls.py"]
     of_a_step = re.compile(
         r"register_optimizer_step|patch_everywhere\(\s*\"torch"
-        r"|patch\(\s*(NEXT_|f?\"torch\.(autograd|Tensor|GradScaler|nn|utils\.data\.D))"
+        r"|\"(torch\.load|builtins\.open)\""
+        r"|(patch|wrap)\(\s*(NEXT_|f?\"torch\.(autograd|Tensor|GradScaler|nn|utils\.data\.D))"
         r"(?!\.parallel\.distributed\._sync_module_states)"  # that is in DDP's constructor
     )
     wrapping = [path.name for path, text in SOURCES.items() if of_a_step.search(text)]
     assert wrapping == ["_observer.py"]
+    assert [path.name for path, text in SOURCES.items() if "compiler.disable(" in text] == []
 
 
 SCRIPT = """
-import collections, json, torch, torch.distributed as dist
+import collections, json, sys, torch, torch.distributed as dist
 from torch.optim import optimizer as optimizers
 from torch.utils.data import DataLoader, DistributedSampler
 from thinwire._base import patching
@@ -187,17 +239,37 @@ for x in DataLoader(data, 4, sampler=DistributedSampler(data)):
     most |= wrappers()
 if dist.get_rank() == 0:
     print(json.dumps(most), file=open("wrappers.json", "w"))
+    print(*sys.modules, file=open("modules.txt", "w"))
 dist.destroy_process_group()
 """
 
 
+@pytest.fixture(scope="module", params=["auto", "continuous"])
+def plain_run(tmp_path_factory, request):
+    folder = tmp_path_factory.mktemp("plain")
+    (folder / "train.py").write_text(SCRIPT)
+    command = ["run", "--hosts", "1", "--processes", "2", "--method", request.param, "train.py"]
+    subprocess.run([sys.executable, "-m", "thinwire", *command], cwd=folder, check=True)
+    return folder
+
+
 @pytest.mark.distributed
 @pytest.mark.slow
-@pytest.mark.parametrize("method", ["auto", "continuous"])
-def test_no_name_has_two_wrappers_in_a_plain_loop(tmp_path, method):
-    (tmp_path / "train.py").write_text(SCRIPT)
-    command = ["run", "--hosts", "1", "--processes", "2", "--method", method, "train.py"]
-    subprocess.run([sys.executable, "-m", "thinwire", *command], cwd=tmp_path, check=True)
-    most = json.loads((tmp_path / "wrappers.json").read_text())
+def test_a_rank_loads_no_other_verb_and_no_package_that_it_leaves_unused(plain_run):
+    def loaded(package):
+        names = (plain_run / "modules.txt").read_text().split()
+        return {x.rpartition(".")[2] for x in names if x.startswith(f"thinwire.{package}.")}
+
+    assert loaded("coded") == set()
+    # A rank parses the options of `run`, and reads its meters for the record.
+    assert {name for name in loaded("cli") if name[0] != "_"} == {"main", "running", "everyday"}
+    assert "ranks" in loaded("energy")
+    assert loaded("energy").isdisjoint({"control", "curve", "fit", "search", "slack", "sweep"})
+
+
+@pytest.mark.distributed
+@pytest.mark.slow
+def test_no_name_has_two_wrappers_in_a_plain_loop(plain_run):
+    most = json.loads((plain_run / "wrappers.json").read_text())
     assert most["torch.distributed.distributed_c10d.all_reduce"] == most["before the model"] == 1
     assert {name: count for name, count in most.items() if count > 1} == {}
