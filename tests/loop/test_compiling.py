@@ -86,7 +86,7 @@ FORMS = {
     "inside DDP": ["model"],
     "outside DDP": ["model"],
     "net.compile": ["model"],
-    "net.compile of a Sequential": ["model"],
+    "net.compile of a Sequential, and evaluation": ["model"],
     "whole step": ["model", "optimizer"],
     "compiled update": ["optimizer"],
     "kept, compiled update": ["optimizer"],

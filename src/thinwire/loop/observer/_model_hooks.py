@@ -11,6 +11,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
@@ -80,13 +81,17 @@ class _CompiledCall:
         self.is_running = False
         self._module = module
 
-    @passing_on
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        if torch.compiler.is_dynamo_compiling():  # a caller's graph takes in the hooks as usual
+            return self.plain(*args, **kwargs)
         was_running, self.is_running = self.is_running, True
         try:
             return call_between_hooks(self._module, self.plain, args, kwargs)
         finally:
             self.is_running = was_running
+
+
+never_compile(_CompiledCall.__call__, with_calls=False)
 
 
 @passing_on
