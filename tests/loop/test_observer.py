@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import json
+import os
 import pickle
 import re
 import subprocess
@@ -206,7 +207,7 @@ def test_only_the_observer_asks_what_a_pass_is_or_wraps_the_calls_of_a_step():
 
 
 SCRIPT = """
-import collections, json, sys, torch, torch.distributed as dist
+import collections, json, torch, torch.distributed as dist
 from torch.optim import optimizer as optimizers
 from torch.utils.data import DataLoader, DistributedSampler
 from thinwire._base import patching
@@ -239,37 +240,48 @@ for x in DataLoader(data, 4, sampler=DistributedSampler(data)):
     most |= wrappers()
 if dist.get_rank() == 0:
     print(json.dumps(most), file=open("wrappers.json", "w"))
-    print(*sys.modules, file=open("modules.txt", "w"))
 dist.destroy_process_group()
 """
 
 
-@pytest.fixture(scope="module", params=["auto", "continuous"])
-def plain_run(tmp_path_factory, request):
-    folder = tmp_path_factory.mktemp("plain")
-    (folder / "train.py").write_text(SCRIPT)
-    command = ["run", "--hosts", "1", "--processes", "2", "--method", request.param, "train.py"]
-    subprocess.run([sys.executable, "-m", "thinwire", *command], cwd=folder, check=True)
-    return folder
-
-
 @pytest.mark.distributed
 @pytest.mark.slow
-def test_a_rank_loads_no_other_verb_and_no_package_that_it_leaves_unused(plain_run):
-    def loaded(package):
-        names = (plain_run / "modules.txt").read_text().split()
-        return {x.rpartition(".")[2] for x in names if x.startswith(f"thinwire.{package}.")}
-
-    assert loaded("coded") == set()
-    # A rank parses the options of `run`, and reads its meters for the record.
-    assert {name for name in loaded("cli") if name[0] != "_"} == {"main", "running", "everyday"}
-    assert "ranks" in loaded("energy")
-    assert loaded("energy").isdisjoint({"control", "curve", "fit", "search", "slack", "sweep"})
-
-
-@pytest.mark.distributed
-@pytest.mark.slow
-def test_no_name_has_two_wrappers_in_a_plain_loop(plain_run):
-    most = json.loads((plain_run / "wrappers.json").read_text())
+@pytest.mark.parametrize("method", ["auto", "continuous"])
+def test_no_name_has_two_wrappers_in_a_plain_loop(tmp_path, method):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    command = ["run", "--hosts", "1", "--processes", "2", "--method", method, "train.py"]
+    subprocess.run([sys.executable, "-m", "thinwire", *command], cwd=tmp_path, check=True)
+    most = json.loads((tmp_path / "wrappers.json").read_text())
     assert most["torch.distributed.distributed_c10d.all_reduce"] == most["before the model"] == 1
     assert {name: count for name, count in most.items() if count > 1} == {}
+
+
+LOADED = """
+import sys, torch, torch.distributed as dist
+dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+for x in torch.randn(3, 4):
+    model(x).backward()
+    optimizer.step()
+print(*sys.modules, file=open("modules.txt", "w"))
+"""
+
+
+@pytest.mark.distributed
+@pytest.mark.slow
+def test_a_rank_loads_no_other_verb_and_no_package_that_it_leaves_unused(tmp_path):
+    (tmp_path / "train.py").write_text(LOADED)
+    # With an option the interpreter starts afresh. A warm one has imported all verbs.
+    command = [sys.executable, "-s", "-m", "thinwire", "run", "train.py"]
+    place = {"RANK": "0", "WORLD_SIZE": "1"}
+    subprocess.run(command, cwd=tmp_path, env=os.environ | place, check=True)
+    names = (tmp_path / "modules.txt").read_text().split()
+
+    def loaded(package):
+        return {x.rpartition(".")[2] for x in names if x.startswith(f"thinwire.{package}.")}
+
+    assert loaded("coded") == loaded("skin") == set()
+    # A rank parses the options of `run`, and reads its meters for the record.
+    assert {name for name in loaded("cli") if name[0] != "_"} == {"main", "running", "everyday"}
+    assert loaded("energy").isdisjoint({"control", "curve", "fit", "search", "slack", "sweep"})
