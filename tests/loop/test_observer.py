@@ -28,6 +28,7 @@ from thinwire.loop.dealing._loaders import DealtLoaders
 from thinwire.loop.observer._calls import Kind
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
+from thinwire.wire._address import free_port
 
 LOOP = Path(thinwire.loop.__file__).parent
 UNEDITED = LOOP.parent / "run/_unedited"
@@ -274,7 +275,8 @@ def test_a_rank_loads_no_other_verb_and_no_package_that_it_leaves_unused(tmp_pat
     (tmp_path / "train.py").write_text(LOADED)
     # With an option the interpreter starts afresh. A warm one has imported all verbs.
     command = [sys.executable, "-s", "-m", "thinwire", "run", "train.py"]
-    place = {"RANK": "0", "WORLD_SIZE": "1"}
+    place = {"RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1"}
+    place["MASTER_PORT"] = str(free_port())
     subprocess.run(command, cwd=tmp_path, env=os.environ | place, check=True)
     names = (tmp_path / "modules.txt").read_text().split()
 
