@@ -62,11 +62,9 @@ class StepPhases:
 
     def __init__(self, phases: Phases, undo: contextlib.ExitStack):
         self._phases = phases
-        # A script may compile its optimizer's step, and with it the hooks.
-        before: Any = torch.compiler.disable(lambda _: self._switch("compute", "apply"))
-        after: Any = torch.compiler.disable(lambda _: self._switch("apply", "other"))
-        undo.callback(observer.before_update.listen(Listener.RECORD, before))
-        undo.callback(observer.after_update.listen(Listener.RECORD, after))
+        before, after = observer.before_update.listen, observer.after_update.listen
+        undo.callback(before(Listener.RECORD, lambda _: self._switch("compute", "apply")))
+        undo.callback(after(Listener.RECORD, lambda _: self._switch("apply", "other")))
 
     def on_forward(self) -> None:
         """A training forward pass begins."""
