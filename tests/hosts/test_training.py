@@ -190,7 +190,7 @@ if os.environ["RANK"] == "0":
 def test_a_scripts_error_is_told_on_every_host(pc):
     a, b = pc("a", torch=True), pc("b", torch=True)
     a.write(PLAIN | {"t.py": CAUSE_FIRST + DDP})
-    b.join(a.host("--require-all", "t.py", "data/target.txt", "fail"))
+    b.join(a.host("--require-all", "--method", "ssgd", "t.py", "data/target.txt", "fail"))
     for machine in (a, b):
         machine.ends_with(1)
         assert machine.output.endswith("rank 1 on b failed: KeyError: 'no such column'\n")

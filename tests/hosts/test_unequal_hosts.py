@@ -36,6 +36,8 @@ def loss_of(output, y):
         return 2 * as_under_ddp(output, y)
     if habit == "shape" or (habit == "joiner's shape" and rank) or (habit == "late" and step > 40):
         output = output.view(32, 16)
+    if habit == "late" and step == 38 and rank == 0:
+        torch.save(net.state_dict(), "saved.pt")
     if habit == "gather":
         dist.all_gather([torch.empty_like(y), torch.empty_like(y)], y)
     return as_under_ddp(output, y)

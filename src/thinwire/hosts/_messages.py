@@ -9,8 +9,8 @@
                      ←     Note, now and then; another Offer if files have changed
                      ←     Start for `run --hosts`, or Help for `share`
     Alive, Done      ↔     Alive, Note, Done
-    Again            →     if a rank has failed in the trial of unequal batches
-                     ←     a second Start, with equal batches
+    Again            →     if a rank asks for a restart
+                     ←     another Start
 
 A joiner that comes before a shared script trains gets an early Offer and an early Help first.
 
@@ -26,6 +26,7 @@ from typing import Annotated
 
 import msgspec
 
+from thinwire.run._unedited._fallback import Fallback
 from thinwire.share._joiner.place import Place
 
 MAX_PROCESSES = 16
@@ -167,7 +168,7 @@ class Start(_Message, kw_only=True, frozen=True):
         seed: The seed of what all ranks draw before the training.
         top: The first host's folder that a joiner's folder stands for.
         depth: The levels by which the working folder lies below it.
-        restart_reason: Why the ranks start again, with equal batches; "" at the first start.
+        fallbacks: The restarts so far, with this one.
         tls: Whether the ranks encrypt what they send to other hosts.
         goes_on: Whether the training may go on without a lost joiner.
     """
@@ -183,15 +184,16 @@ class Start(_Message, kw_only=True, frozen=True):
     seed: _Count
     top: _Line
     depth: _Count
-    restart_reason: str = ""
+    fallbacks: tuple[Fallback, ...] = ()
     tls: bool = True
     goes_on: bool = False
 
 
 class Again(_Message, kw_only=True, frozen=True):
-    """A joiner's rank has failed in the trial of unequal batches, for this reason."""
+    """A joiner's rank asks for this restart, after so many others."""
 
-    reason: _Line
+    fallback: Fallback
+    num_earlier: _Count
 
 
 class Help(_Message, kw_only=True, frozen=True):

@@ -153,17 +153,17 @@ def host_run(request: Hosting) -> None:
                 listen=lobby.address.host * (len({c.local_address for c in channels}) > 1),
             )
             ranks = stack.enter_context(Ranks(placement, joiners.folders[-1]))
-            if isinstance(again := Watch(ranks, channels, True, request.silence, say).run(), Again):
-                say(describe_restart(again.reason))
-                log.said(describe_restart(again.reason))
+            watch = partial(Watch, channels=channels, is_first=True, silence=request.silence)
+            while isinstance(again := watch(ranks, say=say).run(), Again):
                 store = _open_store()  # the old one holds the keys of the first attempt
                 joiners.store_port = store.port
                 # The joiners are told first, or they would take their ranks' end for a failure.
-                start = joiners.restart(again.reason)
+                start = joiners.restart(again)
+                say(describe_restart(start))
+                log.said(describe_restart(start))
                 ranks.end_for_restart()
                 placement = replace(placement, start=start, store_port=store.port)
                 ranks = stack.enter_context(Ranks(placement, joiners.folders[-1]))
-                Watch(ranks, channels, True, request.silence, say).run()
 
 
 def _list_files(request: Hosting, options: Sequence[str]) -> Bundle:
@@ -426,9 +426,11 @@ class _Joiners:
         log.note(describe_start(starts[0]))
         return starts[0]
 
-    def restart(self, reason: str) -> Start:
+    def restart(self, again: Again) -> Start:
         """Have the joiners start their ranks again. Returns the first host's own place."""
-        starts = [msgspec.structs.replace(start, restart_reason=reason) for start in self._starts]
+        fallbacks = (*self._starts[0].fallbacks, again.fallback)
+        starts = [msgspec.structs.replace(start, fallbacks=fallbacks) for start in self._starts]
+        self._starts = starts
         self._send_starts(self.channels(), starts)
         return starts[0]
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from thinwire._base import log
 from thinwire._base.installing import refuse_old_torch
 from thinwire._base.observing import explain
-from thinwire._base.printing import printable, say
+from thinwire._base.printing import say
 from thinwire._base.system.awake import staying_awake
 from thinwire._base.system.sockets import keep_alive
 from thinwire.errors import InputError
@@ -162,14 +162,13 @@ def _run_ranks(entrance: Entrance, ready: Ready, name: str) -> None:
         probe = partial(_probe, channel, invitation, address, start.host, over)
         threading.Thread(target=probe, daemon=True).start()
         answers = partial(_answers, invitation, address, start.host)
-        again = Watch(ranks, [channel], False, start.silence, say, answers).run()
-        if isinstance(again, Start):
-            say(describe_restart(printable(again.restart_reason)))
+        watching = [channel], False, start.silence, say, answers
+        while isinstance(again := Watch(ranks, *watching).run(), Start):
+            say(describe_restart(again))
             ranks.end_for_restart()
             # The first tunnel's spare connections lead to the store of the first attempt.
             placement = replace(placement, start=again, store_port=open_tunnel())
             ranks = stack.enter_context(Ranks(placement, folder()))
-            Watch(ranks, [channel], False, start.silence, say, answers).run()
     say(f"the run has ended well. Its results are on {start.names[0]}")
 
 

@@ -56,7 +56,7 @@ def hide_place() -> None:
 
 def local_rank(default: int) -> int:
     """This process's number among those on its host, also after `hide_place`."""
-    return int(os.environ.get("LOCAL_RANK", os.environ.get(f"{_HIDDEN}LOCAL_RANK", default)))
+    return int(os.environ.get(f"{_HIDDEN}LOCAL_RANK", os.environ.get("LOCAL_RANK", default)))
 
 
 def place_from_environment() -> Place | None:

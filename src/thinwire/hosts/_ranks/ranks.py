@@ -136,7 +136,7 @@ class Ranks:
         start = self._placement.start
         self._scratch = Scratch()
         self.mailbox = mailbox = Mailbox(
-            str(self._scratch.path), None, log.path(), start.goes_on, bool(start.restart_reason)
+            str(self._scratch.path), None, log.path(), start.goes_on, start.fallbacks, True
         )
         self._errors = [mailbox.error(rank) for rank in self._numbers]
         try:
@@ -271,16 +271,13 @@ class Ranks:
         self.mailbox.rescue.write([os.getcwd(), self.names[0]])
         self._await(lambda: self.mailbox.saved.exists() or not self._trees[0].is_busy, TIME_TO_SAVE)
 
-    def failure(self) -> Failure | None:
+    def failure(self, reminds: bool = True) -> Failure | None:
         """What has gone wrong among these ranks; None while nothing has."""
         failure = self._with_advice(self._first_failure())
-        if failure is None or not (reason := self._placement.start.restart_reason):
+        fallbacks = self._placement.start.fallbacks
+        if failure is None or not (reminds and fallbacks and (text := fallbacks[-1].reminder())):
             return failure
-        return failure._replace(
-            message=f"{failure.message.rstrip('. ')}. This was the script's second start, after "
-            f"unequal batches had failed: {printable(reason).rstrip('. ')}. If the first start's "
-            "files are in the way, remove them and pass --parts equal, which starts it only once"
-        )
+        return failure._replace(message=f"{failure.message.rstrip('. ')}. {printable(text)}")
 
     def _with_advice(self, failure: Failure | None) -> Failure | None:
         """Add which files joiners lack."""

@@ -50,12 +50,9 @@ def describe_start(start: Start) -> str:
     )
 
 
-def describe_restart(reason: str) -> str:
+def describe_restart(start: Start) -> str:
     """The line that says why the ranks start again."""
-    return (
-        f"unequal batches have failed, so the script starts again with equal ones: {reason}. To "
-        "begin with those, pass --parts equal"
-    )
+    return printable(start.fallbacks[-1].announcement())
 
 
 @contextlib.contextmanager
@@ -275,8 +272,10 @@ class Watch:
     def _check_ranks(self) -> None:
         if self._restart is not None or self._has_asked or not (failure := self._ranks.failure()):
             return
-        if self._mailbox.trial.exists() and self._may_restart:
-            again = Again(reason=failure.message.replace(" failed: ", ": ", 1))
+        reason = (self._ranks.failure(reminds=False) or failure).message
+        fallback = self._mailbox.wanted_restart(reason.replace(" failed: ", ": ", 1))
+        if fallback is not None and self._may_restart:
+            again = Again(fallback=fallback, num_earlier=len(self._mailbox.fallbacks))
             if self._is_first:
                 self._restart = again
             else:
@@ -339,11 +338,12 @@ class Watch:
             elif isinstance(message, Start) and not self._is_first:
                 self._restart = message
                 return
-            # A request may cross the answer to another host's.
-            elif isinstance(message, Again) and self._is_first and not self._mailbox.is_restarted:
-                if not self._may_restart:
-                    raise EndedError(printable(message.reason))
-                self._restart = self._restart or Again(reason=printable(message.reason))
+            elif isinstance(message, Again) and self._is_first:
+                if message.num_earlier != len(self._mailbox.fallbacks):
+                    continue  # it has crossed the answer to another host's request
+                if not self._may_restart or self._mailbox.no_restart.exists():
+                    raise EndedError(printable(message.fallback.reason))
+                self._restart = self._restart or message
             elif isinstance(message, Done) and channel in self._running:
                 self._running.remove(channel)
                 return
