@@ -71,6 +71,9 @@ _OWN_GPU = "to keep TrainingArguments from opening another rank's GPU"
 _FETCHED = "to fetch the file that the script opens"
 _ANNOUNCED = "to tell the other hosts of a change"
 _ONE_FOLDER = "to fetch the file that the script reads, and tell of one that it writes"
+_OWN_RANKS = "to run the workers that a program starts as the run's ranks"
+_ONE_MACHINE = "to notice a program for one machine, and to show it one"
+_GPU_NUMBERS = "to give a rank its own GPU under the number of its rank"
 _ELSEWHERE = "to reach a training in another process"
 
 COLLECTIVES = (
@@ -291,13 +294,30 @@ register(
     Row("subprocess.Popen", "__init__", _CHILDREN),
     Row("os", "system execv execve", _CHILDREN),
     Row("torch.distributed.rendezvous", "_create_c10d_store", "to stop a child's own group"),
-    Row(
-        "torch.multiprocessing",
-        "spawn start_processes",
-        "to refuse the ranks that it starts",
-        "skip",
-    ),
+    Row("torch.multiprocessing", "spawn", "to refuse the ranks of a simulated script", "skip"),
+    Row("torch.multiprocessing", "start_processes", _OWN_RANKS, "skip"),
+    Row("torch.multiprocessing.spawn", "start_processes", _OWN_RANKS, "skip"),
+    Row("multiprocessing.process.BaseProcess", "start", _OWN_RANKS),
+    Row(_C10D, "rendezvous _new_process_group_helper", "to tell a program's ranks from helpers"),
     Row("transformers.TrainingArguments", "__post_init__", "to give a compared run its own folder"),
+)
+register(
+    "For a program that is written for one machine, under `thinwire run --hosts`",
+    Row("torch.distributed", "init_process_group", _ONE_MACHINE),
+    Row(_C10D, "init_process_group", _ONE_MACHINE),
+    Row("torch.distributed.device_mesh", "init_process_group", _ONE_MACHINE, "skip"),
+    Row("torch.distributed.TCPStore", "__init__", "to have its ranks meet at the launcher"),
+    Row("torch.utils.data.DistributedSampler", "__init__", _ONE_MACHINE),
+    Row("torch.cuda", "device_count set_device current_device", _ONE_MACHINE, "skip"),
+    Row("torch.accelerator", "device_count", _ONE_MACHINE, "skip"),
+    *(
+        Row(f"torch.{module}", "_get_device_index", _GPU_NUMBERS, "warn")
+        for module in ("cuda", "cuda._utils", "cuda.memory", "nn.parallel.distributed")
+    ),
+    Row("torch.accelerator", "_get_device_index", _GPU_NUMBERS, "skip"),
+    Row("torch.accelerator.memory", "_get_device_index", _GPU_NUMBERS, "skip"),
+    Row("torch.distributed", "barrier", _GPU_NUMBERS, "skip"),
+    Row("threading.Thread", "start", _GPU_NUMBERS),
 )
 register(
     "In the ranks of `thinwire run`",

@@ -116,7 +116,7 @@ COLLECTIVE = (
     Listener.GOING_ON,  # stands in for a lost rank in the script's own gather, and not that one
 )
 # For STOPPING, a file counts as saved when it has been written.
-WRITE = (Listener.STOPPING, Listener.UNEQUAL, Listener.FILES, Listener.RECORD)
+WRITE = (Listener.LAUNCHER, Listener.STOPPING, Listener.UNEQUAL, Listener.FILES, Listener.RECORD)
 WRAPPING = (Listener.START, Listener.ONE_DISK, Listener.HOOKING, Listener.UNEQUAL)
 NEW_PARAMETERS = (Listener.OPTIMIZERS, Listener.UNEQUAL)
 END = (Listener.WAITS,)
