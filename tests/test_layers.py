@@ -86,6 +86,8 @@ RESERVED = {
         "run/_simulated/_guards.py",
         "run/_simulated/_ddp.py",
         "run/_unedited/_imposed.py",
+        "run/_unedited/_machine.py",
+        "run/_unedited/_workers.py",
         "run/_unedited/rank.py",
         "reproduce/_examples/train.py",  # a user's script, which the package only copies
         "api/_demo_run/script.py",  # a user's script too

@@ -127,8 +127,9 @@ def _make_group(call: _Call, given: dict[str, Any]) -> Any:
         if rank != given["group_rank"]:
             warn(
                 f"the script gives init_process_group rank={given['group_rank']}, which is its "
-                f"LOCAL_RANK. It gets rank {rank} instead. If it chooses its GPU by its rank, "
-                "change that to LOCAL_RANK"
+                f"LOCAL_RANK. It gets rank {rank} instead. If it also chooses its samples or its "
+                "seed by LOCAL_RANK, the hosts train the same samples: start it with `thinwire run "
+                "--hosts`"
             )
             given["group_rank"] = rank
         place = given["store"], given["group_rank"], given["group_size"]

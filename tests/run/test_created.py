@@ -60,7 +60,7 @@ CASES = {
         "os.mkdir('a'); Path('a/args').write_text('1'); open('a/args').read()",
         ["a"],
     ),
-    "older files": (
+    "older files, before the training": (
         "open('notes.txt', 'a').write('!'); os.rename('runs', 'earlier'); open('archive.bin', 'w')",
         [],
     ),
@@ -118,7 +118,8 @@ def attempt(tmp_path, code):
     subprocess.run([sys.executable, script, tmp_path / "mailbox"], cwd=work, env=env, check=True)
     before = set(tmp_path.rglob("*"))
     lines = set_aside(Mailbox(str(tmp_path / "mailbox")), work)
-    gone = {path for path in before if not os.path.lexists(path)}
+    gone = {x for x in before if not (os.path.lexists(x) or "originals-" in str(x))}
+    gone.discard(work / ".set-aside")
     assert len(list(work.glob(".set-aside/*/**/*"))) >= len(gone)
     return work, sorted(path for path in gone if path.parent not in gone), lines
 
@@ -134,6 +135,38 @@ def test_only_the_ranks_own_results_are_moved(tmp_path, case):
         assert os.path.lexists(aside / name)
         assert lines[0].endswith(f"{aside}: {name}")
     assert len(lines) == bool(names) + (case == "another program's")
+
+
+ROTATIONS = {
+    "renamed twice": """
+        for _ in range(2):
+            os.replace('notes.txt', 'previous.txt')
+            Path('notes.txt').write_text('newer')
+    """,
+    "killed between the rename and the save": "os.replace('notes.txt', 'previous.txt')",
+    "killed in the midst of the save": "open('notes.txt', 'w')",
+    "replaced": "Path('tmp').write_text('newer'); os.replace('tmp', 'notes.txt')",
+    "removed after a newer one": "os.mkdir('runs/next'); shutil.rmtree('runs/exp')",
+    "a folder": "os.rename('runs', 'earlier'); os.makedirs('runs/exp'); open('runs/exp/log', 'w')",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("when", ["train()", "open('notes.txt'), open('runs/exp/log')"])
+@pytest.mark.parametrize("case", ROTATIONS)
+def test_a_second_attempt_finds_the_checkpoint_that_the_first_has_replaced(tmp_path, case, when):
+    work, _, lines = attempt(tmp_path, f"{when}\n{textwrap.dedent(ROTATIONS[case])}")
+    files = [x for x in work.rglob("*") if x.is_file() and ".set-aside" not in x.parts]
+    assert {x.relative_to(work).as_posix(): x.read_text() for x in files} == BEFORE
+    assert "what the first attempt has replaced is back" in lines[-1]
+    assert not list(work.glob(".set-aside/originals-*"))
+
+
+@pytest.mark.slow
+def test_the_kept_files_go_when_nothing_can_start_again(tmp_path):
+    work, _, lines = attempt(tmp_path, "train(); Path('notes.txt').write_text('newer'); stop()")
+    assert ((work / "notes.txt").read_text(), lines) == ("newer", [])
+    assert not (work / ".set-aside").exists()
 
 
 @pytest.mark.distributed

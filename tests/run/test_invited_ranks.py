@@ -53,8 +53,7 @@ def hosts(folder, script, *flags):
         THINWIRE_HOSTS=1, THINWIRE_STORE=f"127.0.0.1:{store.port}", THINWIRE_SEED=5,
         THINWIRE_INTERFACE="127.0.0.1", THINWIRE_SILENCE=830,
     )  # fmt: skip
-    # As after a restart, since this launcher can't start the ranks again.
-    mailbox = Mailbox(str(folder), is_restarted=True)
+    mailbox = Mailbox(str(folder))
     ranks = []
     with contextlib.ExitStack() as stack:
         for rank, name in enumerate("ab"):

@@ -1,8 +1,8 @@
 """Keeps a second attempt from stumbling over the files of the first; see `restart.py`.
 
 Each rank notes in the mailbox what it creates. When the ranks have been killed, the launcher moves
-that aside, so the script finds what it found the first time. Nothing else is touched, also where it
-lies in a folder of the ranks'.
+that aside, and puts back what they have replaced (`_originals.py`). So the script finds what it
+found the first time. Nothing else is touched, also where it lies in a folder of the ranks'.
 
 Data stay, because making them again may take hours. No rule tells them from results for certain.
 So each outermost new path is judged with all that is in it, and it counts as data if nothing was
@@ -28,6 +28,7 @@ from types import FrameType
 from thinwire._base.system.files import appending, open_descriptor
 from thinwire.run._file_accesses import Access, Kind, listed, place_in, watch_files
 from thinwire.run._unedited._mailbox import Mailbox
+from thinwire.run._unedited._originals import Originals, put_back
 from thinwire.run._unedited._requests import SET_ASIDE
 
 _DOWNLOADS = re.compile(r"download|urlretrieve|extract_(archive|member)|://|\b(tar|unzip)\b")
@@ -43,20 +44,31 @@ _BY_COMMAND, _MOVED, _READ = "by command", "moved", "read"
 
 def note_creations(mailbox: Mailbox) -> Callable[[], None]:
     """Have this rank and its forked children note what they create. Returns how to stop."""
-    notes = _Notes(mailbox.created(mailbox.rank))
-    return watch_files(notes.on_access)
+    originals = Originals(mailbox)
+    stop_watching = watch_files(_Notes(mailbox.created(mailbox.rank), originals).on_access)
+
+    def stop() -> None:
+        stop_watching()
+        originals.discard()
+
+    return stop
 
 
 class _Notes:
     """A rank's side: one line of JSON for each event, written before the event."""
 
-    def __init__(self, file: Path):
+    def __init__(self, file: Path, originals: Originals):
         self._file = file
+        self._originals = originals
         self._unread: set[str] = set()
         self._of_commands: tuple[str, ...] = ()
 
     def on_access(self, access: Access) -> None:
         path = access.path
+        if self._originals.on_access(access) and not os.path.lexists(path):
+            # It will be back under its old name, so all that has the new one is in the way.
+            self._write(path, [_BY_COMMAND, _INSISTS])
+            return
         if access.kind in (Kind.READ, Kind.MAY_WRITE) and (self._unread or self._of_commands):
             self._on_read(os.path.realpath(path))
         if access.kind in (Kind.READ, Kind.REMOVE) or os.path.lexists(path):
@@ -176,6 +188,9 @@ def set_aside(mailbox: Mailbox, folder: Path) -> list[str]:
 
     Returns:
         The lines that tell the user.
+
+    Raises:
+        OSError: An older file can't be put back.
     """
     folder = Path(os.path.realpath(folder))
     target = folder / SET_ASIDE / time.strftime("first-attempt-%Y%m%d-%H%M%S")
@@ -198,6 +213,8 @@ def set_aside(mailbox: Mailbox, folder: Path) -> list[str]:
     if moved:
         names = listed(moved, folder)
         lines.insert(0, f"what the first attempt has created is now in {target}: {names}")
+    if restored := put_back(mailbox, folder, target):
+        lines.append(f"what the first attempt has replaced is back: {listed(restored, folder)}")
     return lines
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import importlib
 import os
+import threading
 import weakref
 from collections.abc import Callable, MutableMapping
 from typing import Any
@@ -55,6 +56,8 @@ from thinwire.methods.serving import Served
 from thinwire.run._unedited._frameworks import LIGHTNINGS, when_trainer_imported
 from thinwire.run.settings import MethodSpec
 
+_has_imposed = threading.Event()
+
 
 def impose(
     spec: MethodSpec,
@@ -98,12 +101,17 @@ def impose(
     return unequal
 
 
-def leave_to_script() -> None:
-    """Under `auto`, let a script that sums its gradients by itself train as under torchrun."""
+def has_imposed() -> bool:
+    """Whether this process has given a method to a script that has no line of thinwire."""
+    return _has_imposed.is_set()
+
+
+def leave_to_script(habit: str) -> None:
+    """Under `auto`, let a script with an exchange of its own train as under torchrun."""
     if rank() == 0:
         tell(
-            "the script sums its gradients by itself, so it trains as under torchrun. thinwire "
-            "can't send less, give faster ranks more work, or keep the weights if a host is lost"
+            f"the script {habit}, so it trains as under torchrun. thinwire can't send less, give "
+            "faster ranks more work, or keep the weights if a host is lost"
         )
     current_launch().on_start(nn.Module())  # nothing says which module the script trains
 
@@ -122,12 +130,28 @@ def _add_to_transformers(internals: Any) -> None:
     from thinwire.integrations.transformers._checkpoints import train_from_agreed
 
     def train(trainer: Any, plain: Any, checkpoint: Any) -> Any:
-        is_split = "_split_trainer" in vars(trainer)
-        return plain(checkpoint) if is_split else train_from_agreed(trainer, plain, checkpoint)
+        if _has_no_replicas(trainer):
+            return plain(checkpoint)
+        return train_from_agreed(trainer, plain, checkpoint)
 
     internals.wrap_train(None, train)  # a callback that comes now can't do that
     for name in ("train", "evaluate", "predict"):  # an early score needs the later ones' scale
         internals.wrap(None, name, functools.partial(_with_callback, "transformers"))
+
+
+def _has_no_replicas(trainer: Any) -> bool:
+    """Whether its model is split, or is sharded while the user has named no method."""
+    if "_split_trainer" in vars(trainer):
+        return True
+    launch = current_launch()
+    if (launch.method or launch.default) != "auto":
+        return False
+    strategies = {kind.__name__ for kind in type(getattr(trainer, "strategy", None)).__mro__}
+    return (
+        getattr(trainer, "is_fsdp_enabled", False)
+        or getattr(trainer, "is_deepspeed_enabled", False)
+        or not strategies.isdisjoint(("FSDPStrategy", "DeepSpeedStrategy", "ModelParallelStrategy"))
+    )
 
 
 def _is_lightning(model: nn.Module) -> bool:
@@ -142,13 +166,14 @@ def _add_to_lightning(module: Any) -> None:
 
 def _with_callback(framework: str, plain: Any, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Append the framework's `ThinwireCallback` if it is missing, and call the Trainer's method."""
-    if "_split_trainer" in vars(trainer):  # a split model has no replicas to join
+    if _has_no_replicas(trainer):
         return plain(trainer, *args, **kwargs)
     callbacks = getattr(trainer, "callback_handler", trainer).callbacks
     integration = importlib.import_module(f"thinwire.integrations.{framework}")
     found = [each for each in callbacks if isinstance(each, integration.ThinwireCallback)]
     if not found:
         advise_flags(True)
+        _has_imposed.set()
         callbacks.append(added := integration.ThinwireCallback())
         _added.add(added)
     elif len(found) > 1 and found[0] in _added:  # the script has added its own since
@@ -231,6 +256,7 @@ class _Hooking:
         except Unsuited as problem:
             self._leave_to_ddp(ddp, problem)
             return
+        _has_imposed.set()
         self._stages[ddp_hook(ddp)] = None
         self._loss = self._loss or _StepLoss()
 

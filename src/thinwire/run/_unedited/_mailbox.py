@@ -12,10 +12,11 @@ launcher names their hosts. `can_save` exists once the host's first rank has wei
 A stop (`_stopping.py`). The launcher names the signal in `stop`, waits for each rank's `ready`, and
 sends the signal. If the script then saves no weights, rank 0 rescues them.
 
-A restart (`restart.py`). While `trial` exists, unequal batches are being tried. After a failure in
-that time, the launchers kill all ranks, cut the run's record back to the size that rank 0 has noted
-in `record`, move aside what each rank has listed in `created` (`_created.py`), and start new ranks
-with a new mailbox.
+A restart (`restart.py`). A rank names its level in `restart`, and then writes `error`. While
+`trial` exists, unequal batches are being tried, and any failure asks for equal ones. The launchers
+kill all ranks, and cut the run's record back to the size that rank 0 has noted in `record`. They
+move aside what each rank has listed in `created` (`_created.py`), put back what it has listed in
+`originals` (`_originals.py`), and start new ranks with a new mailbox. `no_restart` forbids that.
 
 Going on (`_going_on.py`). `go_on` exists while rank 0 could do without a joiner. The first host's
 launcher then writes a file `lost` for each lost joiner, and rank 0 decides.
@@ -37,9 +38,11 @@ import os
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
+
+import msgspec
 
 from thinwire._base import log
 from thinwire._base.files import write_whole
@@ -47,6 +50,7 @@ from thinwire._base.observing import one_line
 from thinwire._base.system.files import replace
 from thinwire.errors import InputError, PeerDiedError, ThinwireError, WorkerFailedError
 from thinwire.run._unedited._disk import full_disk_behind
+from thinwire.run._unedited._fallback import Fallback, Level
 
 TIME_TO_SAVE = 30.0
 """Seconds that a script has after a signal, as under torchrun."""
@@ -133,20 +137,24 @@ class Mailbox:
         rank: The rank of this process; None in the launcher.
         log_file: The launcher's log.
         may_go_on: Whether the run may go on without a lost joiner.
-        is_restarted: Whether this is the second attempt, whose equal batches overrule `--parts`.
+        fallbacks: The restarts so far.
+        may_restart: Whether the launcher answers a request for another.
     """
 
     folder: str = ""
     rank: int | None = None
     log_file: str = ""
     may_go_on: bool = False
-    is_restarted: bool = False
+    fallbacks: tuple[Fallback, ...] = ()
+    may_restart: bool = False
 
     def __post_init__(self) -> None:
         self.stop = self._file("stop")
         self.alone = self._file("alone")
         self.started = self._file("started")
         self.trial = self._file("trial")
+        self.restart = self._file("restart")
+        self.no_restart = self._file("no-restart")
         self.record = self._file("record")
         self.go_on = self._file("go-on")
         self.can_save = self._file("can-save")
@@ -160,12 +168,26 @@ class Mailbox:
 
     def variables(self, rank: int) -> dict[str, str]:
         """The environment in which `of_rank` gives that rank's end of this mailbox."""
-        return {_VARIABLE: json.dumps(asdict(self) | {"rank": rank})}
+        return {_VARIABLE: json.dumps(msgspec.to_builtins(self) | {"rank": rank})}
 
     @staticmethod
     def of_rank() -> Mailbox:
         """The mailbox that this process has got from its launcher, or else one without a folder."""
-        return Mailbox(**json.loads(os.environ.get(_VARIABLE, "{}")))
+        return msgspec.convert(json.loads(os.environ.get(_VARIABLE, "{}")), Mailbox)
+
+    def has_level(self, *levels: Level) -> bool:
+        """Whether a restart has brought any of these."""
+        return any(fallback.level in levels for fallback in self.fallbacks)
+
+    def wanted_restart(self, reason: str) -> Fallback | None:
+        """For the launcher: the restart that a failure on this host asks for, if any."""
+        if self.no_restart.exists():
+            return None
+        if request := self.restart.read():
+            level, worker = Level(request[0]), request[1]
+            is_used = any((x.level, x.worker) == (level, worker) for x in self.fallbacks)
+            return None if is_used else Fallback(level, reason, worker)
+        return Fallback(Level.EQUAL_BATCHES, reason) if self.trial.exists() else None
 
     def ready(self, rank: int | None) -> File:
         """Exists when that rank is ready for the signal."""
@@ -191,11 +213,26 @@ class Mailbox:
         """Those files `created` that exist."""
         return sorted(Path(self.folder).glob("created-*"))
 
+    def originals(self, process: int) -> Path:
+        """Grows by a line for each older file that the process keeps."""
+        return Path(self.folder, f"originals-{process}")
+
+    def all_originals(self) -> list[Path]:
+        """Those files `originals` that exist."""
+        return sorted(Path(self.folder).glob("originals-*"))
+
     def _file(self, name: str) -> File:
         return File(Path(self.folder, name) if self.folder else None)
 
-    def tell_error(self, error: BaseException, needs_lost_rank: bool = False) -> bool:
+    def tell_error(
+        self, error: BaseException, needs_lost_rank: bool = False, advice: str = ""
+    ) -> bool:
         """Report this rank's first error. Call it before the other ranks are told. Blocks.
+
+        Args:
+            error: The script's.
+            needs_lost_rank: See `Failure`.
+            advice: A sentence that all hosts print after the error.
 
         Returns:
             Whether it is a refusal, which all ranks raise alike and the launcher prints whole.
@@ -211,8 +248,8 @@ class Mailbox:
         is_own = isinstance(error, ThinwireError)
         message = (str(error) if is_own else one_line(error))[:MAX_ERROR]
         is_whole = len(message) < MAX_ERROR and not hasattr(error, "__notes__")
-        if disk:
-            message = f"{message.rstrip('. ')}. {disk}"
+        if disk or advice:
+            message = f"{message.rstrip('. ')}. {disk or advice}"
         exit_code = error.exit_code if is_own else 1
         self.error(self.rank).write(Failure(message, exit_code, needs_lost_rank))
         return isinstance(error, InputError) and is_whole

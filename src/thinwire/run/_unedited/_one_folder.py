@@ -548,6 +548,9 @@ def _follow_worker(setup: Setup, rank: int) -> None:
     atexit.register(folder.install().close)
 
 
+_followed: list[OneFolder] = []
+
+
 def follow_script(rank: int, size: int, mailbox: Mailbox) -> list[str]:
     """Begin in a rank, before the script's first line.
 
@@ -560,7 +563,13 @@ def follow_script(rank: int, size: int, mailbox: Mailbox) -> list[str]:
     folder = OneFolder(setup, rank)
     atexit.register(folder.install().close)
     folder.follow_collectives(size, mailbox)
+    _followed.append(folder)
     return setup.roots[:1]
+
+
+def meet_ranks(call: Callable[[], Any]) -> Any:
+    """Make a call in which all ranks take part, and which counts as a collective. Blocks."""
+    return _followed[0].meet(call) if _followed else call()
 
 
 def script_calls() -> str:

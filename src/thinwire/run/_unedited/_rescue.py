@@ -106,6 +106,9 @@ class Rescue:
             self._mailbox.started.write()
         if not (self._is_first_host or self._leads_joiner):
             return
+        if self._script_ended:  # only a worker of the program has, and now it starts another
+            self._script_ended = False
+            self._has_saved = False
         if model is not None:
             ddp = ddp_in(model)
             reference = weakref.ref(model if ddp is None else ddp.module)
@@ -125,6 +128,11 @@ class Rescue:
         """A joiner is lost, and the run doesn't go on without it."""
         self._reason = reason
 
+    @property
+    def has_lost_host(self) -> bool:
+        """Whether a joiner is lost, with or without the run going on."""
+        return bool(self._reason or self._went_on_because) or self._mailbox.alone.exists()
+
     def finish(self, finish: Callable[[], None]) -> None:
         """The script has ended well, so nothing is lost if the method's end fails. Blocks."""
         self._script_ended = True
@@ -141,13 +149,16 @@ class Rescue:
                 self._has_saved = True
 
     def save_after(self, error: BaseException | None) -> None:
-        """Save the weights if this error comes from another rank's end. Blocks."""
+        """Save the weights if this error ends a training, or follows a rank's end. Blocks."""
+        is_training = self._watching and bool(open_hooks or running)
         if self._leads_joiner:
             self._await_request(error)
         elif error is not None and self._follows_from_lost_rank(error):
             self.save()
         elif isinstance(error, Exception) and self._went_on_because:
             self.save("the script has failed after a joiner was lost")
+        elif isinstance(error, Exception) and is_training and not full_disk_behind(error):
+            self.save("the script has failed in the midst of its training")
 
     def save_elsewhere(self, error: BaseException | None) -> None:
         """Save the weights on another disk if this error comes from a full one."""
@@ -162,6 +173,11 @@ class Rescue:
     def models(self) -> list[nn.Module]:
         """Those that this rank has trained and may have to save, and that still exist."""
         return [model for reference in self._models if (model := reference()) is not None]
+
+    def has_other_cause(self, error: Exception) -> bool:
+        """Whether a lost rank or a full disk explains this error, and not the way of training."""
+        is_lost = self.has_lost_host or self._follows_from_lost_rank(error)
+        return is_lost or bool(full_disk_behind(error))
 
     def _follows_from_lost_rank(self, error: BaseException) -> bool:
         if not self._watching or not isinstance(error, Exception):

@@ -52,12 +52,14 @@ class Start:
     Attributes:
         same_samples: Whether the ranks together train on as many samples as one host would. It is
             None where that is unknown, as in a script's own loop.
+        store: This rank's connection to the launcher's store, if it has one.
     """
 
     def __init__(self, arguments: Sequence[str], quiet: bool, mailbox: Mailbox):
         self._arguments = arguments
         self._quiet = quiet
         self._store: Any = None
+        self.store: Any = None
         self._order: FirstHostsOrder | None = None
         self._resuming: Resuming | None = None
         self._mailbox = mailbox
@@ -80,7 +82,7 @@ class Start:
         seeding = None if seed is None else Seeding(seed, rank())
         if seeding is not None:
             seeding.install()
-        store = launchers_store()
+        store = self.store = launchers_store()
         is_joiner = os.environ.get("GROUP_RANK") != "0"
         # First, so that the order below holds for placeholders too.
         project = follow_script(rank(), size(), self._mailbox)

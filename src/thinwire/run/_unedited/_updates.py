@@ -1,5 +1,5 @@
 """Notices a training outside DDP: one that uses no `torch.optim`, as Keras, fastai and updates by
-hand do, and one that sums its gradients by itself."""
+hand do, and one that sums its gradients by itself or shards its model."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ _VALUES = 4096
 _SUMMED_STEPS = 2
 """Steps whose gradients the script must have summed. A single sum may be of its first weights."""
 
-_SHARDING = ("torch.distributed.", "deepspeed.")
-"""Packages that sum gradients for a model of which a rank may hold only a part."""
+_SHARDING = ("torch.distributed.fsdp.", "torch.distributed.tensor.", "deepspeed.", "fairscale.")
+"""Packages that train a model of which a rank may hold only a part."""
 
 
 def watch_updates(on_update: Callable[[], None]) -> list[Callable[[], None]]:
@@ -35,6 +35,8 @@ def watch_updates(on_update: Callable[[], None]) -> list[Callable[[], None]]:
     def before_backward(plain: Any, *args: Any, **kwargs: Any) -> Any:
         changed = False
         for weight in islice(_weights(tree_leaves((args, kwargs))), _WATCHED):
+            if not weight.untyped_storage().nbytes():  # FSDP has freed it until the backward pass
+                continue
             values = weight.detach().reshape(-1)[:: weight.numel() // _VALUES | 1]
             now = values.cpu().abs().double().nansum().item()
             changed |= sums.get(weight, now) != now
@@ -51,23 +53,39 @@ class OwnExchange:
     """Notices a script that sums its gradients by torch.distributed, as kohya's and nanochat's do.
     Between two updates, its sums then carry about as many values as a backward pass gives.
 
+    It also notices a sharded model, whose library exchanges all that is needed.
+
     Args:
-        on_found: called once, before a backward pass.
+        on_found: called once, before a backward pass or a step, with what the script does.
 
     Attributes:
         stops: end the watching.
     """
 
-    def __init__(self, on_found: Callable[[], None]):
+    def __init__(self, on_found: Callable[[str], None]):
         self._on_found = on_found
+        self._is_sharded = False
+        self._is_found = False
         self._gradient_values = 0
         self._summed_values = 0
         self._num_summed_steps = 0
         self.stops = [
             observer.backward.listen(Listener.LAUNCHER, self._on_backward),
             observer.collective.listen(Listener.OWN_EXCHANGE, self._on_collective),
+            observer.before_update.listen(Listener.LAUNCHER, self._on_step),
             *watch_updates(self._on_update),
         ]
+
+    def _find(self, habit: str) -> None:
+        if not self._is_found:
+            self._is_found = True
+            self._on_found(habit)
+
+    def _on_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        """Tensor parallelism calls none of the usual collectives, but its parameters show it."""
+        params = (param for group in optimizer.param_groups for param in group["params"])
+        if self._is_sharded or any(type(param).__name__ == "DTensor" for param in params):
+            self._find("shards its model")
 
     def _on_backward(self, plain: Any, *args: Any, **kwargs: Any) -> Any:
         values = sum(weight.numel() for weight in _weights(tree_leaves((args, kwargs))))
@@ -75,7 +93,9 @@ class OwnExchange:
         return plain(*args, **kwargs)
 
     def _on_collective(self, make_call: Callable[[Collective], Any], call: Collective) -> Any:
-        if "reduce" in call.name and not _calling_module().startswith(_SHARDING):
+        caller = _calling_module()
+        self._is_sharded |= caller.startswith(_SHARDING)
+        if "reduce" in call.name and not caller.startswith("torch.distributed."):
             tensors = [x for x in tree_leaves(call.arguments) if isinstance(x, torch.Tensor)]
             self._summed_values += sum(tensor.numel() for tensor in tensors)
         return make_call(call)
@@ -84,8 +104,10 @@ class OwnExchange:
         # Half is enough, since the graph may also lead to inputs, or to another model.
         self._num_summed_steps += 0 < self._gradient_values <= 2 * self._summed_values
         self._summed_values = 0
-        if self._num_summed_steps == _SUMMED_STEPS:
-            self._on_found()
+        if self._is_sharded:
+            self._find("shards its model")
+        elif self._num_summed_steps == _SUMMED_STEPS:
+            self._find("sums its gradients by itself")
 
 
 def _calling_module() -> str:

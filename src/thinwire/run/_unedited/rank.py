@@ -23,7 +23,7 @@ from torch import nn
 from thinwire._base import live_line, log
 from thinwire._base.observing import explain
 from thinwire._base.parts import Parts, parse_rank_parts
-from thinwire._base.patching import patch, substitute
+from thinwire._base.patching import patch
 from thinwire.errors import (
     DeadlockError,
     InputError,
@@ -39,6 +39,7 @@ from thinwire.loop.interface import (
     choose_method,
     close_hooks,
     end_loops,
+    items_in,
     method_name,
     observer,
     open_hooks,
@@ -46,9 +47,11 @@ from thinwire.loop.interface import (
 )
 from thinwire.loop.launch import Launch, current_launch, set_launch
 from thinwire.methods.table import python_arguments
+from thinwire.run._unedited._fallback import Level
 from thinwire.run._unedited._frameworks import allow_any_device, place_frameworks
 from thinwire.run._unedited._going_on import GoingOn
-from thinwire.run._unedited._imposed import impose, leave_to_script
+from thinwire.run._unedited._imposed import has_imposed, impose, leave_to_script
+from thinwire.run._unedited._machine import Machine
 from thinwire.run._unedited._mailbox import Mailbox
 from thinwire.run._unedited._report import RunReport
 from thinwire.run._unedited._rescue import Rescue
@@ -56,6 +59,7 @@ from thinwire.run._unedited._starting import Start
 from thinwire.run._unedited._stopping import Stopping
 from thinwire.run._unedited._updates import OwnExchange, watch_updates
 from thinwire.run._unedited._warnings import show_warnings_once
+from thinwire.run._unedited._workers import Workers
 from thinwire.run._unedited.children import (
     Handover,
     keep_launchers_here,
@@ -89,6 +93,11 @@ _OF_A_STOP = (KeyboardInterrupt, DeadlockError, PeerDiedError, PeerFinishedError
 signal finds the ranks at different steps, so a handler's collective may meet none."""
 
 _SHARE = "If the script is written for one PC, start it with `thinwire share`"
+
+_LOCAL_STEPS = (
+    "The ranks took local steps, so their weights differed. If the script needs them equal, as to "
+    "compare them, start it with --method ssgd"
+)
 
 _FOR_ONE_PC = re.compile(
     "process group has not been initialized|'DistributedDataParallel' object has no attribute|"
@@ -178,31 +187,29 @@ def run_with_method(program: Program, method: str | None, **options: Any) -> int
         keep_script_here(until=lambda: watch.started)
     try:
         try:
-            program.run()
+            watch.workers.run(program)
         except SystemExit as end:
             if end.code:
                 raise
-        # `finish` waits for all ranks. So a stopped run saves before it, and limits that wait.
+        # The method's end waits for all ranks. So a stopped run saves before it, and limits that.
         watch.stopping.after_script()
-        if not watch.stopping.is_asked:
-            watch.check_batches()
-        watch.rescue.finish(finish)
-        end_splits()
+        watch.end_training()
         watch.check_end()
         report.trained = watch.started and not watch.rescue.outlived
     except BaseException as error:
         # 1. From here on, the launcher's Ctrl-C must not interrupt a save.
         watch.stopping.after_error()
         # 2. A restart doesn't return, and must find nothing rescued and no connection closed.
-        watch.explain_by_batches(error)
+        watch.restart_after(error)
         # 3. The notes decide whether the launcher's line can stand for the whole error.
+        advice = watch.explain(error)
         suggest_split(error)
         _suggest_share(error)
         # 4. Save before the launcher is told, since it then ends the ranks of all hosts.
         save_splits(error)
         watch.rescue.save_after(error)
         # 5. Tell it before any connection closes, or it may blame a rank that fails of that.
-        is_told = watch.mailbox.tell_error(error, needs_lost_rank(error))
+        is_told = watch.mailbox.tell_error(error, needs_lost_rank(error), advice)
         # 6. This save comes late, since a full disk must be told before it fails other ranks too.
         watch.rescue.save_elsewhere(error)
         # 7. Only now do the other ranks learn of the error, and stop waiting.
@@ -250,6 +257,7 @@ class _Watch:
         mailbox: leads to the launcher of `run --hosts`.
         rescue: keeps this rank's work when a joiner is lost.
         stopping: keeps it when the run is stopped.
+        workers: runs the ranks that the program starts itself.
     """
 
     def __init__(
@@ -276,6 +284,19 @@ class _Watch:
         self.rescue = Rescue(mailbox, report.close)
         self.stopping = Stopping(mailbox, self.rescue)
         self._start = Start(program.arguments, request.quiet, mailbox)
+        self._restart = None
+        if mailbox.may_restart:
+            folder = report.folder if rank() == 0 else None
+            self._restart = Restart(mailbox, folder, report.is_new)
+        self._machine = machine = Machine(mailbox, program.name, self._is_untrained)
+        machine.install()
+        self.workers = Workers(
+            machine,
+            mailbox,
+            self._is_untrained,
+            self._after_worker,
+            lambda: self.rescue.has_lost_host,
+        )
         # Not by an audit hook, which can't be removed and would slow down every step.
         self._watching = [
             patch("subprocess.Popen.__init__", self._on_popen),
@@ -286,22 +307,23 @@ class _Watch:
         ]
         if self._spec.name == "auto":
             self._watching += OwnExchange(self._on_own_exchange).stops
-        for name in ("spawn", "start_processes"):
-            substitute(f"torch.multiprocessing.{name}", self._refuse_spawn)
         keep_launchers_here()
         parts = None if request.parts is None else parse_rank_parts(request.parts)
-        if mailbox.is_restarted:
+        has_equal_batches = mailbox.has_level(Level.EQUAL_BATCHES, Level.NO_METHOD)
+        if has_equal_batches:
             parts = "equal"
-        self._restart = None
-        if mailbox.folder and not mailbox.is_restarted:
-            folder = report.folder if rank() == 0 else None
-            self._restart = Restart(mailbox, folder, report.is_new)
-            observer.before_update.listen(Listener.LAUNCHER, self._restart.on_update)
+        if self._restart is not None:
+            stop = observer.before_update.listen(Listener.LAUNCHER, self._restart.on_update)
+            self._restart.watching.callback(stop)
         self._unequal = None
         is_split = self._spec.name == SPLIT
         if is_split:
             impose_split(self._spec.settings)
             set_launch(Launch(on_start=self.on_start))
+        elif mailbox.has_level(Level.NO_METHOD):
+            place_frameworks()
+            set_launch(Launch(on_start=self.on_start))
+            observer.wrapping.listen(Listener.HOOKING, self._on_plain_wrap)
         else:
             place_frameworks()
             going_on = GoingOn(mailbox, self._spec.name, self.rescue)
@@ -310,6 +332,9 @@ class _Watch:
             report.last_warning = going_on.close
         allow_any_device()
         self._start.install(is_split, is_child)
+        machine.store = self._start.store
+        if self._restart is not None:
+            self._restart.store = self._start.store
         launch = dataclasses.replace(
             current_launch(),
             method=None if is_split else request.method and self._spec.name,
@@ -318,17 +343,30 @@ class _Watch:
             quiet=request.quiet,
             on_end=report.endings.append,
             same_samples=lambda: self._start.same_samples,
-            restart=self._restart,
+            restart=None if has_equal_batches else self._restart,
             is_stopping=lambda: self.stopping.is_asked,
         )
         set_launch(launch)
+        self.workers.install()
+
+    def _on_plain_wrap(self, init: Any, ddp: nn.Module, *args: Any, **kwargs: Any) -> None:
+        init(ddp, *args, **kwargs)
+        self.on_start(ddp)
+
+    def _is_untrained(self) -> bool:
+        """Whether the ranks could start again, and no training has begun in any process here."""
+        return self._restart is not None and not self._handover.started.exists()
 
     def on_start(self, model: nn.Module) -> None:
         """See `Launch`."""
+        self._machine.on_start()
         if not self.started:
             log.note_environment()
-            if self._unequal is not None and self._handover.started.exists():
-                self._unequal.trial.work.note_other_training()  # in another of its processes
+            has_trained = self._handover.started.exists()  # in another of its processes
+            if self._unequal is not None and has_trained:
+                self._unequal.trial.work.note_other_training()
+            if self._restart is not None:
+                self._follow_work(self._restart, has_trained)
         leads_host = local_rank(rank()) == 0
         if not self.started and leads_host and size() > 1 and not self._request.quiet:
             explain(f"{self._program.name} trains with {self._label(model)} on {size()} ranks")
@@ -341,6 +379,16 @@ class _Watch:
         self.rescue.on_start(None if self._spec.name == SPLIT else model)
         self.stopping.on_start()
 
+    def _follow_work(self, restart: Restart, has_trained: bool) -> None:
+        def on_write(write: Any, content: list[Any], file: str) -> Any:
+            restart.on_write(sum(item.tensor.numel() for item in items_in(content)))
+            return write(content, file)
+
+        restart.on_start()
+        if has_trained:
+            restart.note_work()
+        restart.watching.callback(observer.write.listen(Listener.LAUNCHER, on_write))
+
     def _label(self, model: nn.Module) -> str:
         if self._request.method is not None and self._spec.name != SPLIT:
             return self._spec.label
@@ -351,25 +399,60 @@ class _Watch:
             return "DDP"
         return "its own exchange" if self._has_own_exchange else "a split model"
 
-    def _on_own_exchange(self) -> None:
+    def _on_own_exchange(self, habit: str) -> None:
         self._has_own_exchange = True
-        leave_to_script()
+        leave_to_script(habit)
 
-    def check_batches(self) -> None:
-        """The script has ended well, so make sure that it hasn't stopped at an unequal batch."""
-        if self._unequal is not None:
-            self._unequal.check_end()
+    def end_training(self) -> None:
+        """The script has ended well, or its worker has. Blocks."""
+        if self._unequal is not None and not self.stopping.is_asked:
+            self._unequal.check_end()  # it may have stopped at an unequal batch
+        self.rescue.finish(finish)
+        end_splits()
 
-    def explain_by_batches(self, error: BaseException) -> None:
-        """The script has failed. In the trial of unequal batches, have the ranks start again.
-        After it, name the flag for equal ones. Blocks."""
-        if self._unequal is None or not isinstance(error, Exception) or self.stopping.is_asked:
+    def _after_worker(self) -> None:
+        self.stopping.after_script()
+        self.end_training()
+
+    def restart_after(self, error: BaseException) -> None:
+        """The script has failed. Have the ranks start again, if that may help and loses no work.
+        This returns only if they don't. Blocks."""
+        restart = self._restart
+        is_failure = isinstance(error, Exception | SystemExit)
+        if restart is None or not is_failure or self.stopping.is_asked:
             return
-        trial = self._unequal.trial
-        if trial.is_on and self._restart is not None:
-            self._restart.request_after(error)
-        if (trial.has_begun or trial.grown_to) and not isinstance(error, ThinwireError):
+        if not self.started:
+            self._machine.after_early_error(self.workers.have_children_run)
+        if not isinstance(error, Exception):
+            return
+        trial = None if self._unequal is None else self._unequal.trial
+        if trial is not None and trial.is_on:
+            restart.request_after(error, Level.EQUAL_BATCHES)
+            return
+        is_training = bool(running or open_hooks) or not self.started
+        if not is_training or self.rescue.has_other_cause(error) or restart.loses_work():
+            return
+        if trial is not None and trial.has_begun:
+            if self._request.parts is None and not trial.work.reason:
+                restart.request_after(error, Level.EQUAL_BATCHES)
+        # A refusal keeps the script from training wrongly, which it would do without a method too.
+        elif self._request.method is None and has_imposed() and not isinstance(error, InputError):
+            restart.request_after(error, Level.NO_METHOD)
+
+    def explain(self, error: BaseException) -> str:
+        """Note on the error how thinwire may have caused it. Returns what all hosts are to say."""
+        if not isinstance(error, Exception) or isinstance(error, ThinwireError):
+            return ""
+        if self.stopping.is_asked:
+            return ""
+        trial = None if self._unequal is None else self._unequal.trial
+        if trial is not None and (trial.has_begun or trial.grown_to):
             error.add_note(f"thinwire: {trial.advice()}")
+        are_equal = all(loop.method.traits.lockstep for loop in running)
+        if are_equal or self.rescue.has_other_cause(error):
+            return ""
+        error.add_note(f"thinwire: {_LOCAL_STEPS}")
+        return _LOCAL_STEPS
 
     def check_end(self) -> None:
         """Raise an InputError if the method never began."""
@@ -398,8 +481,8 @@ class _Watch:
         raise InputError(
             f"{self._program.name} {when} without reaching a place where {self._spec.name} can "
             f"act. {_SHARE}. `thinwire run` needs a training by Transformers' Trainer, Lightning, "
-            "Accelerate, Fabric or DistributedDataParallel, each with a whole model on every rank: "
-            "no FSDP or DeepSpeed. A plain loop gets the method by these three lines:\n"
+            "Accelerate, Fabric or DistributedDataParallel. FSDP and DeepSpeed run only without "
+            "--method. A plain loop gets the method by these three lines:\n"
             "  import thinwire as tw\n"
             f"  model, optimizer = tw.distribute(model, optimizer, {arguments})\n"
             "  tw.finish()  # after the loop\n"
@@ -430,13 +513,6 @@ class _Watch:
                 f"{self._program.name} starts ranks of its own, which {self._spec.name} can't "
                 f"reach: {line}. Give thinwire the script or module of that line instead"
             )
-
-    def _refuse_spawn(self, *_: Any, **__: Any) -> NoReturn:
-        raise InputError(
-            f"{self._program.name} starts ranks of its own by torch.multiprocessing, which "
-            f"{self._spec.name} can't reach. The ranks are started already: call the "
-            "worker's function directly, with RANK and WORLD_SIZE from the environment"
-        )
 
 
 def _suggest_share(error: BaseException) -> None:

@@ -1,4 +1,7 @@
-"""How a rank asks the launcher of `run --hosts` to start all ranks again, with equal batches."""
+"""How a rank asks the launcher of `run --hosts` to start all ranks again, and how long it may.
+
+`_fallback.py` has the levels. Each is used at most once, and only while no work would be lost.
+"""
 
 from __future__ import annotations
 
@@ -7,33 +10,62 @@ import os
 import time
 import traceback
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from thinwire._base import log
 from thinwire._base.log.quoting import traceback_of
 from thinwire._base.observing import one_line
 from thinwire.errors import PeerDiedError, ThinwireError, WorkerFailedError
 from thinwire.run._unedited._created import note_creations
+from thinwire.run._unedited._fallback import Fallback, Level
 from thinwire.run._unedited._mailbox import MAX_ERROR, TURN, Failure, Mailbox
+from thinwire.run._unedited._originals import discard_originals
+
+_FIRST_UPDATES = 10
+_FIRST_SECONDS = 60.0
+"""A training has nothing to lose until it is past both of these, unless it has saved."""
+
+_TRIAL_UPDATES = 100
+"""Optimizer steps after which no trial begins any more, with room for several optimizers."""
 
 _WATCHED_UPDATES = 500
-"""Optimizer steps after which no trial begins any more, with room for several optimizers."""
+"""Optimizer steps after which nothing starts again, so that the steps needn't pay for watching."""
 
 _HEAD_START = 2.0
 """Seconds for which a rank holds back an error that only follows from another rank's."""
+
+_HAS_WORK = "thinwire/has-work"
+"""Exists in the store once any rank has work to lose. Mostly only rank 0 saves."""
 
 
 class _NoRestartError(ThinwireError):
     """A host is gone, so the run ends as it would after the trial."""
 
 
+def request_restart(mailbox: Mailbox, fallback: Fallback) -> NoReturn:
+    """Ask, and wait until the launcher kills this process. The connections stay open, so that no
+    other rank fails and prints.
+
+    Raises:
+        ThinwireError: The launcher has lost a host, and can't start again.
+    """
+    mailbox.restart.write([fallback.level.value, fallback.worker])
+    mailbox.error(mailbox.rank).write(Failure(fallback.reason[:MAX_ERROR]))
+    while not mailbox.alone.exists():
+        time.sleep(TURN)
+    raise _NoRestartError(mailbox.alone.read())
+
+
 class Restart:
-    """A rank's side. See `Restarting` in `loop/launch.py`.
+    """A rank's side. It is also the `Restarting` of `loop/launch.py`.
 
     Args:
         mailbox: leads to the launcher.
         folder: the run folder, on the rank that writes it; otherwise None.
         is_new: whether the run has made that folder.
+
+    Attributes:
+        store: the launcher's, by which the ranks learn of each other's work; None for one rank.
     """
 
     def __init__(self, mailbox: Mailbox, folder: str | None, is_new: bool):
@@ -42,14 +74,67 @@ class Restart:
             path = Path(folder, "record.jsonl")
             size = path.stat().st_size if path.exists() else 0
             mailbox.record.write([str(path), size, is_new])
-        self._stop_noting = note_creations(mailbox)
+        self.store: Any = None
+        self.watching = contextlib.ExitStack()
+        self.watching.callback(note_creations(mailbox))
         self._num_updates = 0
+        self._first_optimizer = 0
+        self._num_steps = 0  # of that one
+        self._num_trained = 0
+        self._began: float | None = None
+        self._has_work = False
 
-    def on_update(self, *_: object) -> None:
-        """An optimizer takes a step. The later ones needn't pay for the watching of files."""
+    def on_start(self) -> None:
+        """A method has begun."""
+        self._began = self._began or time.monotonic()
+
+    def on_update(self, optimizer: Any, *_: object) -> None:
+        """An optimizer takes a step."""
+        self.on_start()
         self._num_updates += 1
-        if self._num_updates == _WATCHED_UPDATES:
-            self._stop_noting()
+        if self._num_updates == 1:
+            self._first_optimizer = id(optimizer)
+            groups = optimizer.param_groups
+            params = (param for group in groups for param in group["params"])
+            self._num_trained = sum(param.numel() for param in params if param.requires_grad)
+        self._num_steps += id(optimizer) == self._first_optimizer
+        if self._num_updates >= _WATCHED_UPDATES or self._is_late:
+            self.note_work()
+        if self._num_updates >= _WATCHED_UPDATES or (
+            self._has_work
+            and self._num_updates >= _TRIAL_UPDATES
+            and not self._mailbox.trial.exists()
+        ):
+            self.watching.close()
+
+    def on_write(self, num_values: int) -> None:
+        """The script is about to write so many values to a file."""
+        # `if step % every == 0` saves after the first step, and such a file holds no work. A GAN's
+        # step may have two updates. Half of the values are enough, since tied ones may be left out.
+        if self._num_steps > 2 and 2 * num_values >= self._num_trained:
+            self.note_work()
+
+    def note_work(self) -> None:
+        """From now on a restart would repeat more than first steps."""
+        if not self._has_work and self.store is not None:
+            with contextlib.suppress(RuntimeError):  # the first host is lost, so nothing restarts
+                self.store.set(_HAS_WORK, "")
+        self._has_work = True
+
+    @property
+    def _is_late(self) -> bool:
+        if self._began is None or 0 < self._num_updates <= _FIRST_UPDATES:
+            return False
+        return time.monotonic() - self._began > _FIRST_SECONDS
+
+    def loses_work(self) -> bool:
+        """Whether any rank has saved its weights, or has trained for more than a moment. Blocks."""
+        if self._has_work or self._is_late:
+            return True
+        try:
+            return self.store is not None and self.store.check([_HAS_WORK])
+        except RuntimeError:  # the first host is lost
+            return True
 
     def allow(self) -> None:
         """See `Restarting`."""
@@ -60,18 +145,13 @@ class Restart:
         self._mailbox.trial.remove()
 
     def request(self, reason: str) -> NoReturn:
-        """See `Restarting`. The connections stay open, so that no other rank fails and prints."""
-        self.allow()  # another rank of this host may have ended the trial a moment ago
-        self._mailbox.error(self._mailbox.rank).write(Failure(reason[:MAX_ERROR]))
-        # The launcher kills this process, unless it has lost a host and can't start again.
-        while not self._mailbox.alone.exists():
-            time.sleep(TURN)
-        raise _NoRestartError(self._mailbox.alone.read())
+        """See `Restarting`."""
+        request_restart(self._mailbox, Fallback(Level.EQUAL_BATCHES, reason))
 
-    def request_after(self, error: Exception) -> None:
-        """The script has failed in the trial. Only the log gets its traceback. This returns only if
-        there is no restart."""
-        log.note(f"the trial of unequal batches has failed:\n{traceback_of(error)}")
+    def request_after(self, error: BaseException, level: Level) -> None:
+        """The script has failed. Only the log gets its traceback. This returns only if there is no
+        restart."""
+        log.note(f"the script has failed, and starts again:\n{traceback_of(error)}")
         if isinstance(error, PeerDiedError | WorkerFailedError) or "gloo" in str(error):
             time.sleep(_HEAD_START)
         frames = traceback.extract_tb(error.__traceback__)
@@ -80,7 +160,7 @@ class Restart:
         own = [x for x in frames if not any(name in x.filename for name in libraries)] or frames
         place = f"{os.path.basename(own[-1].filename)}:{own[-1].lineno}"
         with contextlib.suppress(_NoRestartError):
-            self.request(f"{one_line(error)}, at {place}")
+            request_restart(self._mailbox, Fallback(level, f"{one_line(error)}, at {place}"))
 
 
 def clean_run_folder(mailbox: Mailbox, discard: bool) -> None:
@@ -88,6 +168,8 @@ def clean_run_folder(mailbox: Mailbox, discard: bool) -> None:
 
     With `discard`, first take out what this attempt has recorded. Its ranks have ended.
     """
+    if not discard:
+        discard_originals(mailbox)
     if (fields := mailbox.record.read()) is None:
         return
     path, size, is_new = fields  # of the record before this attempt

@@ -1,0 +1,203 @@
+"""Carries a worker's function and arguments from rank 0 to the rank that is to run them.
+
+As under `spawn`, each worker gets a copy. But a program also gives its workers objects that they
+share with it, such as a queue for the results. Those stay on rank 0, and the other ranks call their
+methods there.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import io
+import os
+import pickle
+import threading
+import time
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from thinwire.errors import InputError
+from thinwire.wire.keys import TOKEN, Keys
+
+_PIECE = 1 << 22
+"""Bytes of one value in the store, which refuses more than 8 MiB."""
+
+_TURN = 0.02
+
+_SHARED = tuple(
+    f"multiprocessing.{name}"
+    for name in ("queues", "synchronize", "managers", "sharedctypes", "connection")
+)
+"""The modules of the objects that processes share."""
+
+
+class Line:
+    """Numbered messages from one rank to another, through the launcher's store.
+
+    Args:
+        store: A connection to it.
+        name: The same on both ranks.
+    """
+
+    def __init__(self, store: Any, name: str):
+        self._store = store
+        self._name = f"thinwire/workers/{name}"
+        # Any user of the first host can reach the store, and a pickle can run code.
+        self._keys = Keys(os.environ[TOKEN])
+
+    def send(self, data: bytes) -> None:
+        """Never blocks for the receiver. Any of the sender's processes may call."""
+        key = f"{self._name}/{self._store.add(f'{self._name}/sent', 1)}"
+        starts = range(0, len(data), _PIECE)
+        for number, start in enumerate(starts):
+            self._store.set(f"{key}/{number}", data[start : start + _PIECE])
+        self._store.set(key, f"{len(starts)} {self._keys.sign(key, _digest(data))}")
+
+    def receive(self) -> bytes:
+        """The next message. It polls, since a wait inside the store ignores Ctrl-C. Blocks."""
+        key = f"{self._name}/{self._store.add(f'{self._name}/received', 1)}"
+        while not self._store.check([key]):
+            time.sleep(_TURN)
+        count, signature = self._store.get(key).decode().split()
+        pieces = [f"{key}/{number}" for number in range(int(count))]
+        data = b"".join(map(self._store.get, pieces))
+        if not self._keys.verify(signature, key, _digest(data)):
+            raise InputError("a message in the run's store doesn't come from one of its ranks")
+        for piece in pieces:
+            self._store.delete_key(piece)
+        return data
+
+
+def _digest(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()
+
+
+def pack(value: object, shared: list[Any], keeps_tensors: bool = False) -> bytes:
+    """Pickle a value. The shared objects in it are appended to the list instead.
+
+    Args:
+        value: A function with its arguments.
+        shared: Those of earlier calls, which keep their positions.
+        keeps_tensors: Whether tensors count as shared, as they are on one machine.
+    """
+
+    class Pickler(pickle.Pickler):
+        def persistent_id(self, obj: Any) -> int | None:
+            is_tensor = keeps_tensors and isinstance(obj, torch.Tensor)
+            if not (is_tensor or any(x.__module__ in _SHARED for x in type(obj).__mro__)):
+                return None
+            shared.append(obj)
+            return len(shared) - 1
+
+    buffer = io.BytesIO()
+    Pickler(buffer).dump(value)
+    return buffer.getvalue()
+
+
+def unpack(data: bytes, find: Callable[[int], Any]) -> Any:
+    """The reverse of `pack`. `find` gives the object that has a position in that list."""
+
+    class Unpickler(pickle.Unpickler):
+        def persistent_load(self, pid: int) -> Any:
+            return find(pid)
+
+    return Unpickler(io.BytesIO(data)).load()
+
+
+def serve_objects(requests: Line, replies: Line, shared: list[Any]) -> None:
+    """On rank 0: make one other rank's calls, until it sends an empty message. Blocks."""
+    while data := requests.receive():
+        try:
+            position, action, name, args, kwargs = unpack(data, shared.__getitem__)
+            if action == "set":
+                result = setattr(shared[position], name, *args)
+            else:
+                result = getattr(shared[position], name)
+            if action == "call":
+                result = result(*args, **kwargs)
+            elif callable(result):
+                result = _Method
+            reply = pack((result, None), shared)
+        except Exception as error:  # such as `queue.Empty`, which belongs to the caller
+            reply = pickle.dumps((None, error))
+        replies.send(reply)
+
+
+class _Method:
+    """Stands for an attribute that is to be called on rank 0."""
+
+
+class Remote:
+    """On another rank: stands for a shared object.
+
+    Args:
+        ask: Has rank 0 get, set or call an attribute of that object, and returns the result.
+    """
+
+    def __init__(self, ask: Callable[..., Any]):
+        vars(self)["_ask"] = ask
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__") or name == "_ask":  # `copy` and `pickle` look for these
+            raise AttributeError(name)
+        value = self._ask("get", name)
+        return functools.partial(self._ask, "call", name) if value is _Method else value
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        self._ask("set", name, value)
+
+    def __getitem__(self, key: Any) -> Any:
+        return self._ask("call", "__getitem__", key)
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        self._ask("call", "__setitem__", key, value)
+
+    def __delitem__(self, key: Any) -> None:
+        self._ask("call", "__delitem__", key)
+
+    def __contains__(self, key: Any) -> bool:
+        return self._ask("call", "__contains__", key)
+
+    def __len__(self) -> int:
+        return self._ask("call", "__len__")
+
+    def __bool__(self) -> bool:
+        try:
+            return len(self) > 0
+        except AttributeError:  # as in `if queue:`
+            return True
+
+    def __enter__(self) -> Any:
+        return self._ask("call", "__enter__")
+
+    def __exit__(self, *_: object) -> None:
+        self._ask("call", "__exit__", None, None, None)
+
+
+class Remotes:
+    """Makes the `Remote` objects of one worker.
+
+    Args:
+        requests: Leads to `serve_objects`.
+        replies: Comes from there.
+    """
+
+    def __init__(self, requests: Line, replies: Line):
+        self._requests = requests
+        self._replies = replies
+        self._lock = threading.Lock()
+
+    def find(self, position: int) -> Remote:
+        """See `unpack`."""
+        return Remote(functools.partial(self._ask, position))
+
+    def _ask(self, position: int, action: str, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        with self._lock:
+            self._requests.send(pickle.dumps((position, action, name, args, kwargs)))
+            result, error = unpack(self._replies.receive(), self.find)
+        if error is not None:
+            raise error
+        return result

@@ -1,0 +1,74 @@
+"""Finds out whether a process that the script starts by `multiprocessing` is meant as a rank.
+
+No name tells a rank from a helper that prepares data. So the process really starts. If it opens a
+process group, it asks for a restart, after which `_workers.py` runs that function as the ranks.
+This module is imported in such a process, and doesn't import torch.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import Any, NoReturn
+
+from thinwire._base.importing import when_imported
+from thinwire._base.patching import patch
+from thinwire.errors import InputError
+from thinwire.run._unedited._fallback import Fallback, Level
+from thinwire.run._unedited._mailbox import Mailbox
+from thinwire.run._unedited.restart import request_restart
+
+_C10D = "torch.distributed.distributed_c10d"
+
+
+def start_probed(start: Any, process: Any, worker: str, size: int, mailbox: Mailbox | None) -> None:
+    """Start a process with the probe in it.
+
+    Args:
+        start: The plain `Process.start`.
+        process: It is forked or pickled with its attributes.
+        worker: The name of its function.
+        size: The run's number of ranks.
+        mailbox: None if a restart would lose work.
+    """
+    variables = None if mailbox is None else (mailbox.folder, mailbox.rank, mailbox.may_restart)
+    vars(process)["run"] = functools.partial(_run, process, worker, size, variables)
+    try:
+        start(process)
+    finally:
+        del vars(process)["run"]
+
+
+def _run(process: Any, worker: str, size: int, variables: Any) -> None:
+    def on_group(*_: Any, **__: Any) -> NoReturn:
+        name = worker.rpartition(".")[2]
+        if variables is None:
+            raise InputError(
+                f"{name} opens a process group in a new process, after the program has trained. "
+                "Start that part of the program by itself"
+            )
+        folder, rank, may_restart = variables
+        if not may_restart:
+            raise InputError(
+                f"the program runs {name} as its own ranks, so it needs --hosts. On several PCs: "
+                f"thinwire run --hosts 2 SCRIPT. On this one: --hosts 1 --processes {size}"
+            )
+        reason = f"the program runs {name} as its own ranks"
+        request_restart(Mailbox(folder, rank), Fallback(Level.OWN_WORKERS, reason, worker))
+
+    def watch(c10d: Any) -> None:
+        for name in ("rendezvous", "_new_process_group_helper"):  # the latter with `store=`
+            patch(f"{_C10D}.{name}", on_group, on=c10d)
+
+    del vars(process)["run"]
+    when_imported(_C10D, watch)
+    when_imported("torch", functools.partial(_allow_any_gpu, size))
+    process.run()
+
+
+def _allow_any_gpu(size: int, torch: Any) -> None:
+    """Or a worker would fail at another host's GPU, before any has opened the group."""
+    from thinwire.run._unedited._gpus import renumber_functions, renumber_tensors
+
+    if 0 < (count := torch.cuda.device_count()) < size:
+        renumber_functions(lambda index: index % count)
+        renumber_tensors(lambda index: index % count)

@@ -1,0 +1,74 @@
+"""A program for one machine counts all ranks' GPUs, and finds its own under its rank's number."""
+
+import re
+
+import pytest
+from pcs import Pc
+
+pytestmark = pytest.mark.device(standin="4090,4090,3060")
+
+WORK = """
+import io, os, threading, standin, torch, torch.distributed as dist, torch.multiprocessing as mp
+import multiprocessing
+multiprocessing.process.ORIGINAL_DIR = os.getcwd()  # this process is forked from a warm one
+
+def work(rank, size):
+    torch.cuda.set_device(rank)
+    own = torch.device("cuda", rank)
+    dist.init_process_group("nccl", "tcp://localhost:1", rank=rank, world_size=size, device_id=own)
+    assert (torch.cuda.device_count(), torch.cuda.current_device()) == (3, rank)
+    assert len([torch.cuda.get_device_name(index) for index in range(size)]) == 3
+    name, saved = f"cuda:{rank}", io.BytesIO()
+    torch.save(torch.ones(1), saved)
+    tensors = [
+        torch.ones(1).to(rank), torch.ones(1).cuda(rank), torch.ones(1, device=name),
+        torch.ones(1).to(device=rank), torch.ones(1).to(name, torch.half), torch.ones(1).cuda(),
+        torch.load(io.BytesIO(saved.getvalue()), map_location=name),
+    ]
+    thread = threading.Thread(target=lambda: tensors.append(torch.ones(1).to(rank)))
+    thread.start()
+    thread.join()
+    assert [x.device for x in tensors] == [torch.device(name)] * 8
+    with torch.cuda.device(rank), torch.cuda.stream(torch.cuda.Stream(rank)):
+        torch.cuda.synchronize(rank)
+    assert torch.cuda.max_memory_allocated(rank)
+    net = torch.nn.Linear(1, 1, bias=False).to(rank)
+    torch.nn.init.zeros_(net.weight)
+    model = torch.nn.parallel.DistributedDataParallel(net, device_ids=[rank], output_device=rank)
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    for _ in range(4):
+        optimizer.zero_grad()
+        model(torch.full((1, 1), 1.0 + rank)).sum().backward()
+        optimizer.step()
+    dist.barrier(device_ids=[rank])
+    print(f"rank {rank} ends at {net.weight.item():.0f} with GPUs {standin.counts().opened}")
+"""
+
+PROGRAMS = {
+    "spawn": "mp.spawn(work, (size,), nprocs=size)",
+    "only with several": "mp.spawn(work, (size,), nprocs=size) if size > 1 else None",
+    "LOCAL_RANK": "work(int(os.environ['LOCAL_RANK']), size)",
+}
+
+
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_a_host_with_one_gpu_and_one_with_two_look_like_one_machine(tmp_path, program):
+    first, joiner = (Pc(tmp_path, name, torch=True) for name in ("first", "joiner"))
+    main = (
+        f"if __name__ == '__main__':\n    size = torch.cuda.device_count()\n    {PROGRAMS[program]}"
+    )
+    first.write({"train.py": WORK + main})
+    try:
+        options = ("--method", "ssgd", "--processes", 1, "--no-send")
+        joiner.write({"train.py": WORK + main})
+        invitation = first.host(*options, "train.py", env={"CUDA_VISIBLE_DEVICES": "0"})
+        words = ("join", "--yes", "--processes", 2, invitation, "train.py")
+        joiner.start(*words, env={"CUDA_VISIBLE_DEVICES": "1,2"})
+        first.ends_with(0)
+        joiner.ends_with(0)
+    finally:
+        first.stop()
+        joiner.stop()
+    ends = re.findall(r"rank (\d) ends at (\S+) with GPUs (\d)", first.output + joiner.output)
+    assert sorted(ends) == [("0", "-8", "1"), ("1", "-8", "1"), ("2", "-8", "2")]
+    assert first.output.count("starts again") == 1
