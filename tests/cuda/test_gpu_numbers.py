@@ -1,8 +1,10 @@
 """A program for one machine counts all ranks' GPUs, and finds its own under its rank's number."""
 
+import os
 import re
 
 import pytest
+import standin
 from pcs import Pc
 
 pytestmark = pytest.mark.device(standin="4090,4090,3060")
@@ -52,7 +54,8 @@ PROGRAMS = {
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_a_host_with_one_gpu_and_one_with_two_look_like_one_machine(tmp_path, program):
+def test_a_host_with_one_gpu_and_one_with_two_look_like_one_machine(tmp_path, monkeypatch, program):
+    monkeypatch.setenv("PYTHONPATH", os.path.dirname(standin.__file__), prepend=os.pathsep)
     first, joiner = (Pc(tmp_path, name, torch=True) for name in ("first", "joiner"))
     main = (
         f"if __name__ == '__main__':\n    size = torch.cuda.device_count()\n    {PROGRAMS[program]}"
@@ -70,5 +73,6 @@ def test_a_host_with_one_gpu_and_one_with_two_look_like_one_machine(tmp_path, pr
         first.stop()
         joiner.stop()
     ends = re.findall(r"rank (\d) ends at (\S+) with GPUs (\d)", first.output + joiner.output)
-    assert sorted(ends) == [("0", "-8", "1"), ("1", "-8", "1"), ("2", "-8", "2")]
+    # Each rank has opened only its own GPU. These are bits, by the place in the mark.
+    assert sorted(ends) == [("0", "-8", "1"), ("1", "-8", "2"), ("2", "-8", "4")]
     assert first.output.count("starts again") == 1

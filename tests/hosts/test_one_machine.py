@@ -87,18 +87,22 @@ def test_spawn_runs_each_worker_once_and_the_code_around_them_only_on_the_first_
 
 
 LOOP = """
-def work(rank, size):
+def work(rank, size, queue, marks):
     {meeting}
+    queue.put(rank)
+    marks[rank] = rank + 1
     print(f"worker {{rank}} has the total", train(rank, size), flush=True)
 
 if __name__ == "__main__":
     context = mp.get_context("{method}")
-    processes = [context.Process(target=work, args=(rank, {size})) for rank in range({size})]
+    shared = context.Queue(), torch.zeros({size}).share_memory_()
+    processes = [context.Process(target=work, args=(i, {size}, *shared)) for i in range({size})]
     for process in processes:
         process.start()
     for process in processes:
         process.join()
     print("the exit codes are", [process.exitcode for process in processes])
+    print("the results are", sorted(shared[0].get() for _ in processes), shared[1].tolist())
 """
 
 BY_VARIABLES = (
@@ -121,6 +125,7 @@ def test_a_loop_of_processes_runs_one_worker_on_each_host(run, method, meeting, 
         host.ends_with(0)
         assert re.findall("worker .*", host.output) == [f"worker {rank} has the total {TOTAL}"]
     assert "the exit codes are [0, 0]" in first.output
+    assert "the results are [0, 1] [1.0, 2.0]" in first.output
     assert "exit codes" not in joiner.output
 
 

@@ -2,7 +2,8 @@
 
 As under `spawn`, each worker gets a copy. But a program also gives its workers objects that they
 share with it, such as a queue for the results. Those stay on rank 0, and the other ranks call their
-methods there.
+methods there. A tensor in shared memory is copied, and what a worker changes in it goes back at the
+worker's end.
 """
 
 from __future__ import annotations
@@ -75,6 +76,18 @@ def _digest(data: bytes) -> str:
     return hashlib.sha256(data).hexdigest()
 
 
+def is_shared(value: object) -> bool:
+    """Whether the processes of one machine would all use this very object."""
+    if type(value) is torch.Tensor:
+        return value.is_cpu and value.is_shared() and not value.requires_grad
+    return any(kind.__module__ in _SHARED for kind in type(value).__mro__)
+
+
+def copy_of(shared: object) -> torch.Tensor | None:
+    """The values of a shared tensor; None for any other shared object."""
+    return shared.clone() if isinstance(shared, torch.Tensor) else None
+
+
 def pack(value: object, shared: list[Any], keeps_tensors: bool = False) -> bytes:
     """Pickle a value. The shared objects in it are appended to the list instead.
 
@@ -85,24 +98,23 @@ def pack(value: object, shared: list[Any], keeps_tensors: bool = False) -> bytes
     """
 
     class Pickler(pickle.Pickler):
-        def persistent_id(self, obj: Any) -> int | None:
-            is_tensor = keeps_tensors and isinstance(obj, torch.Tensor)
-            if not (is_tensor or any(x.__module__ in _SHARED for x in type(obj).__mro__)):
+        def persistent_id(self, obj: Any) -> tuple[int, torch.Tensor | None] | None:
+            if not (is_shared(obj) or (keeps_tensors and isinstance(obj, torch.Tensor))):
                 return None
             shared.append(obj)
-            return len(shared) - 1
+            return len(shared) - 1, None if keeps_tensors else copy_of(obj)
 
     buffer = io.BytesIO()
     Pickler(buffer).dump(value)
     return buffer.getvalue()
 
 
-def unpack(data: bytes, find: Callable[[int], Any]) -> Any:
-    """The reverse of `pack`. `find` gives the object that has a position in that list."""
+def unpack(data: bytes, find: Callable[[int, torch.Tensor | None], Any]) -> Any:
+    """The reverse of `pack`. `find` gets a position in that list, and `copy_of` the object."""
 
     class Unpickler(pickle.Unpickler):
-        def persistent_load(self, pid: int) -> Any:
-            return find(pid)
+        def persistent_load(self, pid: Any) -> Any:
+            return find(*pid)
 
     return Unpickler(io.BytesIO(data)).load()
 
@@ -111,7 +123,8 @@ def serve_objects(requests: Line, replies: Line, shared: list[Any]) -> None:
     """On rank 0: make one other rank's calls, until it sends an empty message. Blocks."""
     while data := requests.receive():
         try:
-            position, action, name, args, kwargs = unpack(data, shared.__getitem__)
+            position, action, name, args, kwargs = pickle.loads(data)
+            result: Any
             if action == "set":
                 result = setattr(shared[position], name, *args)
             else:
@@ -120,7 +133,8 @@ def serve_objects(requests: Line, replies: Line, shared: list[Any]) -> None:
                 result = result(*args, **kwargs)
             elif callable(result):
                 result = _Method
-            reply = pack((result, None), shared)
+            is_in_place = isinstance(result, torch.Tensor) and result is shared[position]
+            reply = pack((None if is_in_place else result, None), shared)
         except Exception as error:  # such as `queue.Empty`, which belongs to the caller
             reply = pickle.dumps((None, error))
         replies.send(reply)
@@ -189,10 +203,22 @@ class Remotes:
         self._requests = requests
         self._replies = replies
         self._lock = threading.Lock()
+        self._tensors: list[tuple[int, torch.Tensor, torch.Tensor]] = []  # with their first values
 
-    def find(self, position: int) -> Remote:
+    def find(self, position: int, tensor: torch.Tensor | None) -> Remote | torch.Tensor:
         """See `unpack`."""
-        return Remote(functools.partial(self._ask, position))
+        if tensor is None:
+            return Remote(functools.partial(self._ask, position))
+        self._tensors.append((position, tensor, tensor.clone()))
+        return tensor
+
+    def close(self) -> None:
+        """The worker has ended. Give rank 0 what it has written to shared tensors. Blocks."""
+        for position, tensor, before in self._tensors:
+            changed = (tensor != before) & ~(tensor.isnan() & before.isnan())
+            if changed.any():
+                self._ask(position, "call", "masked_scatter_", changed, tensor[changed])
+        self._requests.send(b"")
 
     def _ask(self, position: int, action: str, name: str, /, *args: Any, **kwargs: Any) -> Any:
         with self._lock:

@@ -51,7 +51,7 @@ def package_of(frame: FrameType) -> str:
 def renumber_functions(true_index: Callable[[int], int]) -> None:
     """Have `set_device`, DDP, `torch.load` and their like take the script's numbers."""
 
-    def resolve(plain: Any, *args: Any, **kwargs: Any) -> int:
+    def resolve(plain: Any, *args: Any, **kwargs: Any) -> int | None:
         index = plain(*args, **kwargs)
         return index if index is None or index < 0 else true_index(index)
 

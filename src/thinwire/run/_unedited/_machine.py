@@ -25,7 +25,8 @@ from typing import Any
 from urllib.parse import parse_qs, urlparse
 
 import torch
-import torch.distributed as dist
+from torch.distributed import PrefixStore  # pyright: ignore[reportPrivateImportUsage]
+from torch.distributed.rendezvous import rendezvous
 
 from thinwire._base.patching import patch
 from thinwire._base.system.kind import HAS_LIBUV
@@ -192,10 +193,10 @@ class Machine:
 
     def _meet(self) -> Any:
         os.environ.update(self._variables)
-        store, _, _ = next(dist.rendezvous("env://", self.rank, self.size, timeout=_TIMEOUT))
+        store, _, _ = next(rendezvous("env://", self.rank, self.size, timeout=_TIMEOUT))
         # The store outlives a group, and a program may start its workers once for each fold.
         number = store.add(f"thinwire/groups/{self.rank}", 1)
-        return dist.PrefixStore(f"group-{number}", store)
+        return PrefixStore(f"group-{number}", store)
 
     # The habits.
 

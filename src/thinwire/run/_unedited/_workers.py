@@ -22,6 +22,7 @@ from __future__ import annotations
 import functools
 import inspect
 import multiprocessing
+import multiprocessing.process
 import multiprocessing.spawn
 import os
 import pickle
@@ -33,14 +34,22 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import torch
 import torch.distributed as dist
+from torch.multiprocessing.spawn import ProcessContext
 
 from thinwire._base import log
 from thinwire._base.patching import patch
 from thinwire.errors import InputError
 from thinwire.run._spawning import guard_loader_workers
-from thinwire.run._unedited._calls import Line, Remotes, pack, serve_objects, unpack
+from thinwire.run._unedited._calls import (
+    Line,
+    Remotes,
+    copy_of,
+    is_shared,
+    pack,
+    serve_objects,
+    unpack,
+)
 from thinwire.run._unedited._fallback import Fallback, Level
 from thinwire.run._unedited._machine import Machine
 from thinwire.run._unedited._mailbox import TURN, Mailbox
@@ -177,7 +186,7 @@ class Workers:
         self._check_count(name, count)
         calls = [functools.partial(function, i, *given.arguments["args"]) for i in range(count)]
         self._run_ranks(calls, given.arguments["start_method"])
-        return None if given.arguments["join"] else torch.multiprocessing.ProcessContext([], [])
+        return None if given.arguments["join"] else ProcessContext([], [])
 
     def _on_start(self, plain: Any, process: Any) -> None:
         target = vars(process).get("_target") or type(process)
@@ -234,8 +243,9 @@ class Workers:
 
     def _run_ranks(self, calls: list[Any], start_method: str) -> None:
         if rank := self._machine.rank:
-            self._work(calls[rank])
-            self._tell_done()
+            remotes = self._remotes()
+            self._work(_with_shared(calls, [], remotes)[rank])
+            meet_ranks(remotes.close)
             raise _WorkerEnded
         shared: list[Any] = []
         own = calls[0]
@@ -243,9 +253,11 @@ class Workers:
         if may_send and (orders := self._pack(calls, shared)):
             # The program must not find what its worker has changed in the arguments.
             kept: list[Any] = []
-            own = unpack(pack(own, kept, keeps_tensors=True), kept.__getitem__)
+            own = unpack(pack(own, kept, keeps_tensors=True), lambda position, _: kept[position])
             meet_ranks(functools.partial(self._order, orders))
         else:
+            shared.clear()
+            _with_shared(calls, shared, None)
             self._let_all_run()
         servers = [self._serve(rank, shared) for rank in range(1, self._machine.size)]
         for server in servers if shared else ():  # otherwise the steps needn't pay for polling
@@ -323,12 +335,13 @@ class Workers:
                     continue
                 return  # it has no workers
             meet_ranks(lambda: None)
-            remotes = Remotes(self._line("requests", rank), self._line("replies", rank))
+            remotes = self._remotes()
             self._work(self._prepare(pickle.loads(order), remotes))
-            self._tell_done()
+            meet_ranks(remotes.close)
 
-    def _tell_done(self) -> None:
-        meet_ranks(functools.partial(self._line("requests", self._machine.rank).send, b""))
+    def _remotes(self) -> Remotes:
+        rank = self._machine.rank
+        return Remotes(self._line("requests", rank), self._line("replies", rank))
 
     def _prepare(self, order: _Order, remotes: Remotes) -> _Call:
         os.environ.update(order.variables)
@@ -392,6 +405,28 @@ class _NoProcess:
         pass
 
     kill = interrupt = close = terminate
+
+
+def _with_shared(calls: list[Any], shared: list[Any], remotes: Remotes | None) -> list[Any]:
+    """Where every rank has run the program, each has queues of its own, and only rank 0's count.
+
+    This lists the arguments that are shared objects, in an order that is equal on all ranks. With
+    `remotes`, it returns the calls with rank 0's objects in their places.
+    """
+
+    def replaced(value: Any) -> Any:
+        if not is_shared(value):
+            return value
+        shared.append(value)
+        return value if remotes is None else remotes.find(len(shared) - 1, copy_of(value))
+
+    def with_replaced(call: Any) -> Any:
+        if not isinstance(call, functools.partial):  # the method `run` of a subclass
+            return call
+        keywords = {name: replaced(value) for name, value in call.keywords.items()}
+        return functools.partial(call.func, *map(replaced, call.args), **keywords)
+
+    return list(map(with_replaced, calls))
 
 
 def _name_of(function: Any) -> str:
