@@ -48,6 +48,7 @@ def prepare(_, name):
     Path(name).write_text("prepared")
 
 def work(rank, settings, meeting, results):
+    Path(settings["folder"], f"log-{rank}").touch()
     dist.init_process_group("gloo", f"file://{meeting}", rank=rank, world_size=3)
     assert os.environ["LOCAL_RANK"] == str(rank) and os.environ["CHOSEN"] == "by the program"
     assert Path(settings["folder"], "data").read_text() == "prepared"

@@ -8,16 +8,21 @@ This module is imported in such a process, and doesn't import torch.
 from __future__ import annotations
 
 import functools
+import os
 from typing import Any, NoReturn
 
 from thinwire._base.importing import when_imported
 from thinwire._base.patching import patch
 from thinwire.errors import InputError
+from thinwire.run._unedited._created import note_creations
 from thinwire.run._unedited._fallback import Fallback, Level
 from thinwire.run._unedited._mailbox import Mailbox
 from thinwire.run._unedited.restart import request_restart
 
 _C10D = "torch.distributed.distributed_c10d"
+
+_parents: set[int] = set()
+"""The processes that have started a probe. Only a forked child inherits this."""
 
 
 def start_probed(start: Any, process: Any, worker: str, size: int, mailbox: Mailbox | None) -> None:
@@ -31,6 +36,7 @@ def start_probed(start: Any, process: Any, worker: str, size: int, mailbox: Mail
         mailbox: None if a restart would lose work.
     """
     variables = None if mailbox is None else (mailbox.folder, mailbox.rank, mailbox.may_restart)
+    _parents.add(os.getpid())
     vars(process)["run"] = functools.partial(_run, process, worker, size, variables)
     try:
         start(process)
@@ -60,6 +66,9 @@ def _run(process: Any, worker: str, size: int, variables: Any) -> None:
             patch(f"{_C10D}.{name}", on_group, on=c10d)
 
     del vars(process)["run"]
+    if variables is not None and variables[2] and not _parents:
+        # A worker may open its log first, which would keep its folder from being moved aside.
+        note_creations(Mailbox(*variables[:2]))
     when_imported(_C10D, watch)
     when_imported("torch", functools.partial(_allow_any_gpu, size))
     process.run()
