@@ -147,7 +147,7 @@ LOAD = (
 )
 OPEN = (Listener.ONE_DISK,)  # also hears of a load, whose file it may have to fetch
 # For STOPPING, a file counts as saved when it has been written.
-WRITE = (Listener.STOPPING, Listener.UNEQUAL, Listener.FILES, Listener.RECORD)
+WRITE = (Listener.LAUNCHER, Listener.STOPPING, Listener.UNEQUAL, Listener.FILES, Listener.RECORD)
 WRAPPING = (Listener.START, Listener.ONE_DISK, Listener.HOOKING, Listener.UNEQUAL)
 NEW_PARAMETERS = (Listener.HOOKING, Listener.OPTIMIZERS, Listener.UNEQUAL)
 END = (Listener.WAITS,)
