@@ -32,6 +32,8 @@ from finetuning._real_tables import Contest, details, overview, paired
 from finetuning.finetune import FAST
 
 RESULTS = Path(__file__).resolve().parents[1] / "results/real_models.jsonl"
+SEED_RESULTS = RESULTS.with_name("real_models_seeds.jsonl")
+"""The runs of which only the loss counts, so that they can be repeated without the timed ones."""
 PAGE = Path(__file__).resolve().with_name("real_models.md")
 PLACE = re.compile(r"(?s)(?<=<!-- written by real_models.py -->\n).*?(?=<!-- end -->)")
 PERIODS = (100, 40, 20)
@@ -168,7 +170,8 @@ def stored_contests(file: Path = RESULTS) -> list[Contest]:
 def page(file: Path = RESULTS) -> str:
     """The text that real_models.md should have."""
     found = stored_contests(file)
-    tables = overview(found), details(found), paired(PAIRED_SEEDS, paired_runs(stored_in(file)))
+    by_seeds = paired(PAIRED_SEEDS, paired_runs(stored_in(SEED_RESULTS)))
+    tables = overview(found), details(found), by_seeds
     *texts, last = PLACE.split(PAGE.read_text("utf-8"))
     return "".join(f"{x}\n{table}\n\n" for x, table in zip(texts, tables, strict=True)) + last
 
@@ -209,7 +212,8 @@ def measure(options: argparse.Namespace, folder: Path) -> None:
     if options.cifar:
         save_images(options.cifar, data["resnet"])
         contests(RESNET, get)
-        paired_runs(get)
+        seeds = StoredRows(options.out.with_stem(f"{options.out.stem}_seeds"))
+        paired_runs(lambda run: seeds.get(run._asdict(), lambda: train(run)))
 
 
 def main() -> None:

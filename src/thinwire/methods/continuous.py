@@ -53,8 +53,8 @@ class Continuous(Method):
             the lead over a worker that pauses.
         min_steps: a worker begins a round at most once in so many steps. More than 1 saves time
             for coding, but the merge then comes later. It doesn't hold while the steps wait.
-        fragments: the least number of parts of the model that are coded apart. The signs of one
-            have a common size. A large model gets more.
+        fragments: the least number of parts of the model that are coded apart. Most signs of
+            one have a common size. A large model gets more.
         lr_scale: multiplies the learning rate of the local steps, as in `localsgd`. With unequal
             batches, a worker's rate also goes with the square root of its batch.
         pace: with "speed", faster workers take more steps. With "equal" they never get more work.
