@@ -67,6 +67,7 @@ _BATCH = "to say which batch several visible GPUs would give"
 _ANSWERS = "to pass the user's answers on to local joiners, and to keep them out of the log"
 _TYPED = "to keep the user's answers out of the log"
 _STEP_WRITES = "to notice what a joiner's pass or an evaluation's step writes"
+_PAUSES = "to leave pauses out of all deadlines and speeds"
 _OWN_GPU = "to keep TrainingArguments from opening another rank's GPU"
 _FETCHED = "to fetch the file that the script opens"
 _ANNOUNCED = "to tell the other hosts of a change"
@@ -305,6 +306,13 @@ register(
     Row("io.FileIO", "write", "to erase the live line before a print to the terminal"),
     Row("builtins", "input", _TYPED, "skip"),
     Row("getpass", "getpass", _TYPED, "skip"),
+)
+register(
+    "In the ranks of `run --hosts` and a joiner's script; under `share`, from the first Ctrl-Z on",
+    Row("time", "monotonic monotonic_ns perf_counter perf_counter_ns", _PAUSES),
+    Row("queue", "time", _PAUSES, "warn"),
+    Row("threading", "_time", _PAUSES, "warn"),
+    Row("threading.Event", "wait", _PAUSES),
 )
 register(
     "Under `thinwire run --hosts`, where the run may go on without a joiner",
