@@ -13,6 +13,7 @@ import time
 from dataclasses import dataclass, field
 
 from thinwire._backend.group import WireGroup
+from thinwire._base import pauses
 from thinwire._base.observing import tell
 from thinwire.integrations._partial_metrics import leave_lost_ranks_out
 from thinwire.loop import rank, size
@@ -52,7 +53,7 @@ class _LostHost:
     step: int
     outlook: str
     name: str = ""
-    time: float = field(default_factory=time.monotonic)
+    time: float = field(default_factory=pauses.monotonic)
     is_told: bool = False
 
     def __str__(self) -> str:

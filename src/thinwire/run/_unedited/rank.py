@@ -20,7 +20,7 @@ import msgspec
 import torch.distributed as dist
 from torch import nn
 
-from thinwire._base import live_line, log
+from thinwire._base import live_line, log, pauses
 from thinwire._base.observing import explain
 from thinwire._base.parts import Parts, parse_rank_parts
 from thinwire._base.patching import patch, substitute
@@ -265,6 +265,7 @@ class _Watch:
             log.attach(mailbox.log_file, f"rank {mailbox.rank}")
             log.hide_answers()
         live_line.watch_terminal(mailbox.folder)
+        pauses.follow_launcher()
         show_warnings_once(mailbox.folder)
         if mailbox.folder:
             on_stall.append(mailbox.stalls.write)
