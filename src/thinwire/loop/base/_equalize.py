@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias
@@ -10,6 +9,7 @@ from typing import Any, NamedTuple, TypeAlias
 import torch
 from torch import nn
 
+from thinwire._base import pauses
 from thinwire._base.observing import explain, tell
 from thinwire._base.rounding import round_alike, rounding, rounding_warning
 from thinwire.checkpoints.fingerprints import fingerprint
@@ -46,7 +46,7 @@ class Channel(NamedTuple):
     rank: int
     share: Callable[[Any, str], list[Any]]
     broadcast: Callable[[torch.Tensor, Sequence[int]], object]
-    now: Callable[[], float] = time.monotonic
+    now: Callable[[], float] = pauses.monotonic
 
 
 def channel_of(control: Control, timed: bool = True) -> Channel:
