@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -19,6 +18,7 @@ from rich.console import Console, Group
 from rich.progress_bar import ProgressBar
 from rich.text import Text
 
+from thinwire._base import pauses
 from thinwire.report.record import End, Eval, Line, Run, Step
 from thinwire.report.screen import Screen
 from thinwire.report.table import Table, plain
@@ -73,7 +73,7 @@ class RunView:
         waiting: str = "connecting",
         console: Console | None = None,
         interval: float = 3.0,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = pauses.monotonic,
     ):
         self._label = label
         self._steps = steps
@@ -246,7 +246,7 @@ class LiveView:
         num_steps: dict[str, int] | None = None,
         labels: Iterable[str] = (),
         interval: float = 5.0,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = pauses.monotonic,
     ):
         self._total = max(total_runs, 1)
         self._screen = Screen(console, interval, clock)
