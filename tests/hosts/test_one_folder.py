@@ -514,6 +514,15 @@ def test_the_wait_for_a_file_is_no_part_of_a_step(run, monkeypatch):
     assert clock.now() == 0
 
 
+def test_a_thread_may_read_the_board_while_another_closes_it(tmp_path):
+    (tmp_path / "board").write_bytes(bytes(64))
+    board = requests.Board(str(tmp_path))
+    values = board.values
+    values[requests.HELD] = 1
+    board.close()
+    assert values[requests.HELD] == board.values[requests.HELD] == 1
+
+
 def test_shutil_still_copies_a_files_status(run):
     run.start(own={"a.txt": "a"})
     with run(1):

@@ -89,14 +89,12 @@ class Board:
 
     def __init__(self, state: str):
         with open(os.path.join(state, "board"), "r+b") as file:
-            self._memory = mmap.mmap(file.fileno(), 0)
-        self.values = memoryview(self._memory).cast("q")
+            self.values = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
 
     def close(self) -> None:
         """Let go of the file, since Windows deletes none that is mapped."""
-        shared, self.values = self.values, memoryview(bytearray(self.values)).cast("q")
-        shared.release()
-        self._memory.close()
+        # The mapping ends with its last reference. Another thread may still be reading from it.
+        self.values = memoryview(bytearray(self.values)).cast("q")
 
 
 def marks_in(state: str, folder: str) -> str:
