@@ -135,7 +135,7 @@ def test_what_needs_a_newer_torch_says_so_when_it_starts(monkeypatch):
     for start in (
         lambda: command("run --hosts 2 train.py"),
         lambda: command("fed train"),
-        lambda: command("join 127.0.0.1 absent.py"),
+        lambda: command("join 127.0.0.1 --keys token absent.py"),
         lambda: tw.distribute(model, torch.optim.SGD(model.parameters())),
         lambda: tw.split_pretrained("./absent"),
     ):

@@ -404,12 +404,19 @@ def join(
         )
         join_run(request)
         return
-    if stay:
-        raise InputError("--stay is for the invitation of thinwire share or thinwire run --hosts")
     if address.startswith("-") or (address.endswith(".py") and Path(address).is_file()):
         raise InputError(
             f"{address} is not an address; the form is: thinwire join ADDRESS [SCRIPT]"
         )
+    if invitation is None and not has_token:
+        raise InputError(
+            f"{address} is not an invitation. `thinwire share` and `thinwire run --hosts` print a "
+            "line that begins with `thinwire join tw1`. Run that whole line here, since its "
+            "invitation holds the address and a secret. Only a worker of `thinwire serve` joins "
+            f"by an address, and then a token is needed: give --keys FILE, or set {TOKEN}"
+        )
+    if stay:
+        raise InputError("--stay is for the invitation of thinwire share or thinwire run --hosts")
     if processes is not None:
         raise InputError("--processes is for run --hosts; for a server, start one join on each GPU")
     if yes and invitation is None:
