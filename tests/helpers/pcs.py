@@ -55,6 +55,7 @@ class Pc:
         light = prelude + WITHOUT_TORCH.format(notice=notice, engine=ENGINE)
         self._program = ["-m", "thinwire"] if torch else ["-c", light]
         self.process = None
+        self.is_job = False  # whether it gets a process group of its own, as from a shell
 
     def write(self, files: dict[str, str]) -> None:
         for name, text in files.items():
@@ -71,6 +72,7 @@ class Pc:
                 stdin=subprocess.PIPE,
                 stdout=log,
                 stderr=log,
+                process_group=0 if self.is_job else None,
             )
         self.process.stdin.write(answer.encode())
         self.process.stdin.close()

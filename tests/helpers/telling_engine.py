@@ -20,6 +20,7 @@ class FirstHost:
     def __init__(self, settings, name, say, on_training):
         self.awaited, self.say, self.on_training = settings.num_awaited, say, on_training
         self.values, self.over = [], threading.Event()
+        self.dropped = set()
 
     def __enter__(self):
         builtins.train = self.train
@@ -35,6 +36,11 @@ class FirstHost:
         self.on_training()
         while len(self.values) < self.awaited or (until and not os.path.exists(until)):
             time.sleep(0.02)
+
+    def drop(self, name, reason):
+        if (name, reason) not in self.dropped:
+            self.dropped.add((name, reason))
+            self.say(f"{name} is dropped: {reason}")
 
     def expect_joiner(self):
         pass

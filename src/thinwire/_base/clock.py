@@ -3,7 +3,7 @@
 A first run compiles kernels for up to a minute, often in the middle of a step. That time would pass
 for the step's work. The summary would then credit it to a lone host, `auto` would take the link for
 fast, and the rank would get a small share. So all of these read this clock, through `Comm.now` and
-the phases. Deadlines don't: they use the system's.
+the phases. Deadlines don't: they use that of `time`. Both leave out pauses (`pauses.py`).
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Iterator
-from time import perf_counter_ns
+
+from thinwire._base.pauses import perf_counter_ns
 
 _state: tuple[int, int | None] = (0, None)
 """The nanoseconds left out so far, and the system's time at which the clock has stopped, if it has.

@@ -1,6 +1,7 @@
 """Messages between two launchers, over an invited connection that one thread uses at a time.
 
-A message is its length in four bytes, and then JSON.
+A message is its length in four bytes, and then JSON. Only `tell_paused` may be called beside a
+thread that polls.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import select
 import ssl
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar
@@ -17,8 +19,10 @@ import msgspec
 from thinwire._base import log
 from thinwire._base.log.file import Record
 from thinwire._base.printing import printable
+from thinwire._base.system.job_control import undisturbed
+from thinwire._base.system.sockets import is_silent
 from thinwire.errors import ThinwireError
-from thinwire.hosts._messages import Alive, End, Logged, Message, Note, Offer
+from thinwire.hosts._messages import Alive, End, Logged, Message, Note, Offer, Paused
 
 M = TypeVar("M", bound=Message)
 
@@ -87,6 +91,7 @@ class Channel:
     Attributes:
         heard: when the last bytes came, on `time.monotonic`.
         has_ended: whether this side has given the other one up.
+        paused_by: the hosts that the other side has last named as paused.
     """
 
     def __init__(self, sock: ssl.SSLSocket, peer: str, patience: float):
@@ -95,7 +100,10 @@ class Channel:
         self.local_address: str = sock.getsockname()[0]
         self.heard = time.monotonic()
         self.has_ended = False
+        self.paused_by: list[str] = []
+        self._told_paused: list[str] = []
         self._received = bytearray()
+        self._lock = threading.RLock()  # two threads may not be inside one TLS connection
 
     @property
     def is_local(self) -> bool:
@@ -108,7 +116,22 @@ class Channel:
     def send(self, message: Message) -> None:
         """Send a message. Blocks while the connection's buffers are full."""
         text = msgspec.json.encode(message)
-        self.write(len(text).to_bytes(4) + text)
+        with undisturbed(), self._lock:
+            self.write(len(text).to_bytes(4) + text)
+
+    def tell_paused(self, hosts: list[str]) -> None:
+        """Send `Paused` if that is news, and if the other side is still there."""
+        if hosts != self._told_paused:
+            self._told_paused = hosts
+            with contextlib.suppress(EndedError):
+                self.send(Paused(hosts=hosts))
+
+    def is_cut_off(self, seconds: float) -> bool:
+        """Whether the other host's system has answered nothing for so long, not even for a stopped
+        process. Where this system doesn't tell, `keep_alive` closes the connection, but later."""
+        with contextlib.suppress(OSError):
+            return is_silent(self.socket, seconds)
+        return False
 
     def send_log(self, records: Iterable[Record]) -> None:
         """Give the first host records of this host's log, if it is still there."""
@@ -130,8 +153,11 @@ class Channel:
 
     def poll(self) -> Message | None:
         """The next message if it has arrived. `End` is raised as an `EndedError`."""
-        while isinstance(message := self._next(), Logged):
-            log.received(self.peer, Record(message.level, message.text))
+        while isinstance(message := self._next(), Logged | Paused):
+            if isinstance(message, Paused):
+                self.paused_by = [printable(name, lines=False) for name in message.hosts]
+            else:
+                log.received(self.peer, Record(message.level, message.text))
         return message
 
     def _next(self) -> Message | None:
@@ -217,7 +243,8 @@ class Channel:
 
     def _fill(self) -> bool:
         try:
-            piece = self.socket.recv(PIECE)
+            with self._lock:
+                piece = self.socket.recv(PIECE)
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             return False
         except OSError:
@@ -229,7 +256,8 @@ class Channel:
         return True
 
     def _wait(self, began: float, patience: float) -> None:
-        self._check_silence(max(began, self.heard), patience)
+        if not self.paused_by:  # then only TCP can tell whether it is gone
+            self._check_silence(max(began, self.heard), patience)
         select.select([self.socket], [], [], _TURN)
 
     def _check_silence(self, since: float, patience: float) -> None:

@@ -17,7 +17,8 @@ A joiner that comes before a shared script trains gets an early Offer and an ear
 A program under `share` may train several times, in other processes. Each training has a number,
 and the program's own has 0. After a Done with `has_next`, the joiner calls again with a Hello.
 
-Either side may send End in place of any message. A joiner may send Logged before any message.
+Either side may send End in place of any message. A joiner may send Logged and Paused before any
+message, and so may the first host send Paused after the Start or the last Help.
 """
 
 from __future__ import annotations
@@ -251,6 +252,12 @@ class Alive(_Message, kw_only=True, frozen=True):
     """A sign of life."""
 
 
+class Paused(_Message, kw_only=True, frozen=True):
+    """The hosts whose users have pressed Ctrl-Z, without the receiver. Empty when all go on."""
+
+    hosts: list[_Line]
+
+
 class Done(_Message, kw_only=True, frozen=True):
     """A joiner's ranks have ended well. From the first host: those of all hosts have.
 
@@ -303,6 +310,7 @@ Message = (
     | Note
     | Logged
     | Alive
+    | Paused
     | Done
     | Weights
     | End

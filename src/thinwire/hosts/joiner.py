@@ -17,6 +17,7 @@ from thinwire._base.installing import refuse_old_torch
 from thinwire._base.observing import explain
 from thinwire._base.printing import printable, say
 from thinwire._base.system.awake import staying_awake
+from thinwire._base.system.job_control import stop_again
 from thinwire._base.system.sockets import keep_alive
 from thinwire.errors import InputError
 from thinwire.hosts._cards import one_card
@@ -29,6 +30,7 @@ from thinwire.hosts._meeting.ports import open_listener, rank_ports, span
 from thinwire.hosts._meeting.staying import pair, stay
 from thinwire.hosts._messages import Ready, Start
 from thinwire.hosts._ranks.kernels import compiling_ahead
+from thinwire.hosts._ranks.pause import Pause
 from thinwire.hosts._ranks.placement import Placement, lasting
 from thinwire.hosts._ranks.ranks import Ranks, check_processes, readiness
 from thinwire.hosts._ranks.tunnel import Tunnel
@@ -105,21 +107,31 @@ def join_run(request: Joining) -> None:
 
 
 def _join_once(request: Joining, name: str, invitation: Invitation) -> None:
+    stop_again()  # a paired PC that is paused takes no part in the next run either
     log.start("join", code_version(), say)
     enter = partial(Entrance, invitation, name, request.script, request.yes, request.patience)
     with staying_awake():
         if invitation.kind is Kind.SHARE:
             with one_card(request.device) as card, contextlib.closing(enter()) as entrance:
-                help_run(entrance, card, request.patience)
+                try:
+                    help_run(entrance, card, request.patience)
+                finally:
+                    entrance.receiver.tell_what_stays(may_be_resumed=False)
         else:
             refuse_old_torch("joining thinwire run --hosts")
             ready = readiness(request.processes)
             with compiling_ahead(), contextlib.closing(enter()) as entrance:
-                _run_ranks(entrance, ready, name)
+                has_ended_well = False
+                try:
+                    _run_ranks(entrance, ready, name)
+                    has_ended_well = True
+                finally:
+                    entrance.receiver.tell_what_stays(may_be_resumed=not has_ended_well)
 
 
 def _run_ranks(entrance: Entrance, ready: Ready, name: str) -> None:
-    with telling(lambda: [entrance.channel], name):
+    pause = Pause(name, lambda: [entrance.channel], False, "the run will wait for this machine")
+    with telling(lambda: [entrance.channel], name), pause.handling():
         explain(TRUST)
         if (start := entrance.enter(ready, Start)) is None:
             return

@@ -6,6 +6,7 @@ import contextlib
 import functools
 import os
 import socket
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta
@@ -62,6 +63,7 @@ class FirstHost:
         self._say = say
         self._on_training = on_training
         self._arrivals: deque[tuple[str, Link]] = deque()
+        self._links: weakref.WeakValueDictionary[str, Link] = weakref.WeakValueDictionary()
         self._failed: set[str] = set()
         self._hooks = contextlib.ExitStack()
         self._has_joiner = False
@@ -111,10 +113,16 @@ class FirstHost:
     def serve(self, sock: socket.socket, name: str) -> None:
         """Take a joiner's connection, in any thread. Blocks until the connection is over."""
         link = self._link(sock, limit=0)
+        self._links[name] = link
         self._arrivals.append((name, link))
         if self._is_over:
             link.close()
         link.closed.wait()
+
+    def drop(self, name: str, reason: str) -> None:
+        """End a joiner's connection, if it has one. It may connect again. For any thread."""
+        if link := self._links.pop(name, None):
+            link.close(reason=reason)
 
     def expect_joiner(self) -> None:
         """A PC has connected, and will take part once its script has started. For any thread."""

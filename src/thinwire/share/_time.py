@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import time
+from thinwire._base import pauses
 
-now = time.perf_counter
+now = pauses.perf_counter
 """Seconds since some moment. Call it as `_time.now()`, so that it can be replaced."""

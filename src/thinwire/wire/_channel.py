@@ -13,9 +13,9 @@ import os
 import socket
 import ssl
 import struct
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from time import monotonic
 from typing import Any
 
 import msgspec
@@ -146,7 +146,7 @@ class Channel:
         self.open = True
         self.leaving = False
         self.acked = False
-        self.last_heard = self.last_sign = monotonic()
+        self.last_heard = self.last_sign = time.monotonic()
         self.queued = 0
         self._came = came
         self._told = told
@@ -261,7 +261,7 @@ class Channel:
         if came >= at + SMALL_HEAD and stage.startswith(head):
             packet = Packet.read_small(stage, at, came)
             if packet is not None and at + 8 + packet.nbytes == came:
-                self.last_heard = monotonic()
+                self.last_heard = time.monotonic()
                 return packet
         if came:  # of the end the poll tells, too
             self._take_in(came)
@@ -296,7 +296,7 @@ class Channel:
 
     def _take_in(self, came: int) -> None:
         """Deliver the frames that are whole now that so many bytes have come."""
-        self.last_heard = monotonic()
+        self.last_heard = time.monotonic()
         try:
             self._end += came if self._arriving is None else self._fill(came)
             while self._end - self._start >= _PREFIX.size and self._parse():

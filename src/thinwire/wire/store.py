@@ -14,7 +14,7 @@ from thinwire._base.system.kind import HAS_LIBUV
 from thinwire.errors import RendezvousError
 from thinwire.wire._address import is_loopback, names_loopback, source_address, why_no_connection
 from thinwire.wire._channel import outlasting_silence
-from thinwire.wire._place import Place, outlasting_downloads, torchrun_endpoint
+from thinwire.wire._place import Place, is_invited, torchrun_endpoint
 from thinwire.wire._warning import warn
 
 __all__ = [
@@ -34,6 +34,10 @@ _WARN_AFTER = 10.0
 _ADVISE_AFTER = 15.0
 _TIMEOUT = 60.0
 _AGENT_ANSWERS = 30.0
+
+_LONGEST = timedelta(days=24)
+"""The store, gloo and NCCL count a pause as waiting, since they read the system's clock. This is
+the most that fits into the 31 bits of milliseconds in which the store waits."""
 
 NO_WAY = (
     "If the hosts can't reach each other at all: put them in one VPN, such as Tailscale or "
@@ -172,8 +176,9 @@ def launchers_store() -> TCPStore | None:
 
 
 def lasting_timeout(timeout: timedelta) -> timedelta:
-    """A timeout for torch, raised so that no allowed silence and no download runs into it."""
-    return timedelta(seconds=outlasting_downloads(outlasting_silence(timeout.total_seconds())))
+    """A timeout for torch, raised so that no allowed silence, download or pause runs into it."""
+    lasting = timedelta(seconds=outlasting_silence(timeout.total_seconds()))
+    return max(lasting, _LONGEST) if is_invited() else lasting
 
 
 def store_client(master: str, port: int, timeout: timedelta, size: int | None = None) -> TCPStore:

@@ -9,12 +9,14 @@ import signal
 import subprocess
 import sys
 import time
+import weakref
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self
 
 import psutil
 
+from thinwire._base.pauses import Counter, system_seconds
 from thinwire._base.system import kind
 from thinwire._base.system.kind import in_forked_children as in_forked_children
 from thinwire._base.system.signals import ENDINGS
@@ -44,6 +46,7 @@ class ProcessTree:
         command: the program and its arguments.
         env: the whole environment, by default this process's. On Windows it also gets UTF-8 as
             Python's default encoding, and torch's store without libuv.
+        pause_file: Where the command can read for how long `suspend_trees` has stopped it.
         options: for `subprocess.Popen`, such as `cwd`, `stdin` and `stdout`.
 
     Raises:
@@ -51,13 +54,24 @@ class ProcessTree:
     """
 
     def __init__(
-        self, command: Sequence[str], *, env: Mapping[str, str] | None = None, **options: Any
+        self,
+        command: Sequence[str],
+        *,
+        env: Mapping[str, str] | None = None,
+        pause_file: Path | None = None,
+        **options: Any,
     ):
         defaults = _WINDOWS_DEFAULTS if kind.WINDOWS else {}
         options["env"] = {**defaults, **(os.environ if env is None else env)}
+        self._pauses = Counter(pause_file) if pause_file else None
+        if self._pauses:
+            options["env"] |= self._pauses.variables
         self._members = (_Job if kind.WINDOWS else _Session)(command, options)
         self.process: subprocess.Popen[Any] = self._members.process
         self._ended = False
+        self._suspended: list[psutil.Process] = []
+        self._suspended_at = 0.0
+        _trees.append(weakref.ref(self, _trees.remove))
 
     def wait(self, timeout: float | None = None) -> int | None:
         """The command's exit code, or None after `timeout` seconds. Ctrl-C interrupts it."""
@@ -87,13 +101,55 @@ class ProcessTree:
         if not self._ended:
             self._ended = True
             self._members.kill()
+            _kill_all(self._suspended)  # which are no longer found if their parent has died
             self.process.wait()
+
+    def _suspend(self) -> None:
+        if self._ended or self._suspended or self.process.poll() is not None:
+            return
+        with contextlib.suppress(psutil.Error):
+            running = [psutil.Process(self.process.pid)]
+            while running:  # one may have started another meanwhile
+                for process in running:
+                    self._suspended.append(process)
+                    with contextlib.suppress(psutil.Error):
+                        process.suspend()
+                running = [x for x in _descendants(self.process.pid) if x not in self._suspended]
+        self._suspended_at = system_seconds()  # only now, or their clocks would go back
+
+    def _resume(self) -> None:
+        if self._suspended and self.process.poll() is not None:  # it was killed meanwhile
+            _kill_all(self._suspended)
+        if self._suspended and self._pauses:
+            self._pauses.add(system_seconds() - self._suspended_at)
+            self._suspended_at = system_seconds()  # in case a signal interrupts this call
+        while self._suspended:
+            with contextlib.suppress(psutil.Error):
+                self._suspended.pop().resume()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.end()
+
+
+_trees: list[weakref.ref[ProcessTree]] = []
+"""All that this process has started."""
+
+
+def suspend_trees() -> None:
+    """Stop all processes of all trees, until `resume_trees`."""
+    for reference in list(_trees):
+        if tree := reference():
+            tree._suspend()
+
+
+def resume_trees() -> None:
+    """Let them go on, after telling them how long they were stopped."""
+    for reference in list(_trees):
+        if tree := reference():
+            tree._resume()
 
 
 def end_trees(trees: Iterable[ProcessTree], grace: float = GRACE) -> None:

@@ -117,11 +117,25 @@ class Receiver:
         self._warning = ""
         self._training = 0
         self._allowed: list[Offer] = []
+        self._used: dict[Path, None] = {}
 
     def close(self) -> None:
         """Leave the folder to others."""
         if self._store is not None:
             self._store.release()
+
+    def tell_what_stays(self, may_be_resumed: bool) -> None:
+        """Say which folders this join leaves on the disk.
+
+        With `may_be_resumed`, one may hold the only copy of a rank's part of a checkpoint.
+        """
+        for folder in filter(Path.is_dir, self._used):
+            self._say(
+                f"the received files ({format_size(_size_of(folder))}) stay in {folder}, which "
+                f"speeds up the next run. You may delete that folder"
+                + ", unless you will resume this run"
+                * may_be_resumed
+            )
 
     def take(self, channel: Channel, offer: Offer, in_use: bool = False) -> None:
         """Get the files that are lacking. A training's first offer needs consent. Blocks.
@@ -154,6 +168,7 @@ class Receiver:
             self._say("\n".join([f"{first} also sends {total(further)}:", *listing(further)]))
         try:
             store = self._store = self._store or self._agree(offer, first)
+            self._used[store.path] = None
             self.import_folders = [str(store.path / name) for name in offer.import_folders]
             lacking = store.prepare(offer, earlier if in_use else set())
             self.undecided = store.received_before() - {file.name for file in offer.files}
@@ -252,6 +267,16 @@ class Receiver:
 
         for file in files:
             store.store(file, channel, on_bytes)
+
+
+def _size_of(folder: Path) -> int:
+    """The bytes of all files in it. A link of the user's counts as the link alone."""
+    size = 0
+    for parent, _, names in os.walk(folder):
+        for name in names:
+            with contextlib.suppress(OSError):
+                size += os.lstat(os.path.join(parent, name)).st_size
+    return size
 
 
 def _check_offer(offer: Offer, first: str) -> None:

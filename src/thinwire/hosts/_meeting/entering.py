@@ -10,6 +10,7 @@ from typing import TypeVar
 import msgspec
 
 from thinwire._base.printing import say
+from thinwire._base.system.job_control import stop_again
 from thinwire._base.system.sockets import keep_alive
 from thinwire.errors import RendezvousError
 from thinwire.hosts._channel import PATIENCE, Channel, EndedError, LostError
@@ -140,6 +141,7 @@ class Entrance:
         if reason:
             self.channel.end(reason, may_return=True)
         self.channel.close()
+        stop_again()
         self._has_greeted = False
         self.channel, self.address = reconnect(
             self.invitation, Purpose.FILES, self.channel.peer, self._patience

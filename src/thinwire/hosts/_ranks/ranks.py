@@ -125,7 +125,10 @@ class Ranks:
                 variables = placement.variables(index) | self.mailbox.variables(rank)
                 if len(placement.start.names) > 1:  # the ranks of one host share a folder anyway
                     variables |= self._of_folder
-                self._trees.append(ProcessTree(command, env=variables, cwd=placement.folder))
+                pauses = self._scratch.path / f"pauses-{rank}"
+                self._trees.append(
+                    ProcessTree(command, env=variables, pause_file=pauses, cwd=placement.folder)
+                )
         except BaseException:
             self._kill()
             raise
@@ -233,6 +236,11 @@ class Ranks:
     def names(self) -> list[str]:
         """Those of all hosts, the first host's first."""
         return self._placement.start.names
+
+    @property
+    def own_name(self) -> str:
+        """This host's."""
+        return self.names[self._placement.start.host]
 
     def host_of(self, rank: int) -> int:
         """The position in `names` of a rank's host."""

@@ -1,4 +1,4 @@
-"""While the ranks train: signs of life between the launchers, lost joiners, and the end."""
+"""While the ranks train: signs of life between the launchers, pauses, lost joiners, and the end."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from thinwire.errors import ThinwireError
 from thinwire.hosts._channel import Channel, EndedError, LeftError, LostError, SilentError
 from thinwire.hosts._files.listing import counted
 from thinwire.hosts._messages import Again, Alive, Done, Note, Start, Weights
+from thinwire.hosts._ranks.pause import Pause
 from thinwire.hosts._ranks.ranks import Ranks, TerminatedError, signal_behind
 from thinwire.run._unedited._mailbox import TIME_TO_SAVE
 
@@ -125,6 +126,8 @@ class Watch:
         self._first_answers = first_answers
         self._are_weights_lost = False
         self._longest_stalls: dict[int, float] = {}
+        effect = "the run is paused" + " on all machines" * bool(channels)
+        self._pause = Pause(ranks.own_name, lambda: self._channels, is_first, effect)
 
     def run(self) -> Again | Start | None:
         """Watch until the ranks of all hosts have ended well, or must start again.
@@ -137,7 +140,8 @@ class Watch:
             EndedError: the run has ended in any other way.
         """
         try:
-            self._watch_to_end()
+            with self._pause.handling():
+                self._watch_to_end()
         except KeyboardInterrupt as stop:
             # Before the joiners are told, or their ranks' end could reach rank 0 sooner than this.
             if self._is_first:
@@ -148,7 +152,8 @@ class Watch:
 
     def _watch_to_end(self) -> None:
         try:
-            self._watch()
+            with self._pause.following():
+                self._watch()
         except EndedError as error:
             if not (self._hosts and self._mailbox.started.exists()):
                 raise
@@ -255,6 +260,10 @@ class Watch:
             self._check_ranks()
             if self._restart is not None:
                 return
+            self._pause.update()
+            if self._pause.is_on:
+                time.sleep(_TURN)
+                continue
             are_done = self._ranks.done
             records = log.follow()
             if not self._is_first:
@@ -262,6 +271,7 @@ class Watch:
             if not self._is_first and not reported and are_done and self._ranks.folder.finish():
                 self._channels[0].send(Done())
                 reported = True
+                self._pause.effect = ""  # the first host listens no more
                 self._say("this machine has done its part, and may leave")
             if time.monotonic() - signed > _SIGN_EVERY:
                 signed = time.monotonic()
@@ -348,7 +358,7 @@ class Watch:
                 self._running.remove(channel)
                 return
         silent = now - channel.heard
-        if silent > self._silence:
+        if silent > self._silence or (self._pause.is_on and channel.is_cut_off(self._silence)):
             raise SilentError(
                 f"{channel.peer} has been silent for {self._silence:g} s: its link is down, or it "
                 "sleeps. --silence on the first host allows more"

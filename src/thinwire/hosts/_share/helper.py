@@ -15,7 +15,7 @@ from typing import Literal, NoReturn
 
 import msgspec
 
-from thinwire._base import log
+from thinwire._base import log, pauses
 from thinwire._base.collecting import long_lived
 from thinwire._base.files import write_whole
 from thinwire._base.importing import when_imported
@@ -88,6 +88,7 @@ class Outcome(msgspec.Struct, frozen=True):
 
 def main() -> NoReturn:
     """Do the assignment in the folder that the command line names."""
+    pauses.follow_launcher()
     _Helper(Path(sys.argv[1])).run()
 
 

@@ -25,6 +25,7 @@ from thinwire.errors import RendezvousError, ThinwireError
 from thinwire.hosts._channel import Channel, EndedError, LeftError, LostError
 from thinwire.hosts._meeting.entering import Entrance, GoneError, connect
 from thinwire.hosts._messages import Done, Help, Offer, Ready
+from thinwire.hosts._ranks.pause import Pause
 from thinwire.hosts._ranks.placement import python_path
 from thinwire.hosts._ranks.ranks import memory_hint, reads_utf8
 from thinwire.hosts._ranks.watch import telling
@@ -80,12 +81,13 @@ def help_run(entrance: Entrance, card: Mapping[str, str], patience: float) -> No
     receiver = entrance.receiver
     done = Done()
     try:
-        while (done := helping.run()).has_next:
-            if helping.has_started:
-                results = f"the training is over. Its results are on {entrance.channel.peer}"
-                say(done.failure or results)
-            receiver.hello = msgspec.structs.replace(receiver.hello, is_back=True)
-            entrance.call_again()
+        with helping.pause.handling():
+            while (done := helping.run()).has_next:
+                if helping.has_started:
+                    results = f"the training is over. Its results are on {entrance.channel.peer}"
+                    say(done.failure or results)
+                receiver.hello = msgspec.structs.replace(receiver.hello, is_back=True)
+                entrance.call_again()
     except GoneError:  # the first host waits for no joiner that is still getting the files
         helping.is_cut = True
     if done.is_interrupted:
@@ -114,7 +116,10 @@ class Script:
                     streams = {"stdin": subprocess.PIPE, "stdout": file, "stderr": file}
                 if handles := assignment.handles:
                     streams |= inheriting([handles.first, handles.joiner])
-                self.tree = ProcessTree(command, env=variables, cwd=folder, bufsize=0, **streams)
+                pauses = self.notes / "pauses"
+                self.tree = ProcessTree(
+                    command, env=variables, pause_file=pauses, cwd=folder, bufsize=0, **streams
+                )
         except BaseException:
             self._scratch.remove()
             raise
@@ -153,6 +158,12 @@ class _Helping:
         self._is_out_of_reach = False
         self._script: Script | None = None
         self._restarts = Restarts()
+        self.pause = Pause(
+            entrance.receiver.hello.name,
+            lambda: [] if self.is_cut else [entrance.channel],
+            is_first=False,
+            effect="this PC is paused, and the training goes on without it",
+        )
 
     def run(self) -> Done:
         """Enter a training, again if the script dies at its work, and return its end. Blocks."""
@@ -256,13 +267,17 @@ class _Helping:
         script = self._script
         assert script is not None
         self.is_cut = False
-        while (code := script.tree.wait(0.02)) is None:
-            is_done = self._is_done()
+        with self.pause.following():
+            while (code := script.tree.process.poll()) is None and not self._is_done():
+                self.pause.update()
+                if not self.pause.is_on:
+                    self._send_log()
+                time.sleep(0.02)
+        if code is None:
             self._send_log()
-            if is_done:
-                self._entrance.channel.close()  # the first host's end waits for that
-                script.tree.wait(_LAST_WORDS * (script.notes / CONNECTED).exists())
-                return
+            self._entrance.channel.close()  # the first host's end waits for that
+            script.tree.wait(_LAST_WORDS * (script.notes / CONNECTED).exists())
+            return
         script.tree.kill()
         if not self.is_cut:  # or `telling` does, if the first host is still there
             self._send_log()

@@ -28,6 +28,7 @@ from thinwire.hosts._files.leftovers import needs_reading, removed_here
 from thinwire.hosts._files.sending import ANSWER, hand_out, host_name
 from thinwire.hosts._meeting.lobby import Lobby
 from thinwire.hosts._messages import IS_OVER, MAY_WORK, Done, Hello, Help, Note, Ready
+from thinwire.hosts._ranks.pause import Pause
 from thinwire.hosts._ranks.ranks import reads_utf8, seed_in
 from thinwire.hosts._share.arguments import without_secrets
 from thinwire.hosts._share.local import LocalDevices
@@ -146,6 +147,9 @@ class Training:
         self._farewell = Done()
         self._tickets: set[object] = set()
         self._guests: list[Channel] = []
+        self._attended: list[Channel] = []
+        self._pause = Pause(host_name(), lambda: self._attended, is_first=True, effect="")
+        self._signals = contextlib.ExitStack()
         self._settings = replace(
             request.settings,
             program=self._program.name,
@@ -161,6 +165,7 @@ class Training:
         With `starts_early`, joiners that come before the training may begin with their scripts.
         """
         log.hide_answers()
+        self._signals.enter_context(self._pause.handling())
         self.local.take_own()
         keep_accelerate_here()
         self._first.__enter__()
@@ -195,6 +200,8 @@ class Training:
 
         With `has_next` they call again, so the lobby must be paused, for another process.
         """
+        if threading.current_thread() is threading.main_thread():  # any thread may call `exec`
+            self._signals.close()
         self._files.reads.stop()
         self._farewell = Done(
             has_next=has_next, failure=_failure(error), is_interrupted=_is_ctrl_c(error)
@@ -277,6 +284,7 @@ class Training:
                 self.local.advise()
             return
         self.trains = True
+        self._pause.effect = "the training is paused on all PCs"
         self.local.advise()
         self.local.start(self._lobby, self._number)
         self.local.release()
@@ -364,10 +372,14 @@ class Training:
 
     def _attend(self, channel: Channel, hello: Hello) -> bool:
         """Print what a joiner's launcher says, until the run is over. False if it is gone first."""
+        self._attended.append(channel)
         try:
             while not self._over.wait(_TURN):
                 if isinstance(message := channel.poll(), Note):
                     say(message.text[:4000])
+                if channel.paused_by:
+                    # It connects again after `fg`, so no late answer is taken for its speed.
+                    self._first.drop(channel.peer, "it is paused")
         except LostError:
             return False  # the training has connections of its own, and tells of their loss
         except EndedError as error:
@@ -375,6 +387,8 @@ class Training:
             say(str(error))
             self._on_departure(channel, hello, error)
             return False
+        finally:
+            self._attended.remove(channel)
         return True
 
     def _on_departure(self, channel: Channel, hello: Hello, error: ThinwireError) -> None:

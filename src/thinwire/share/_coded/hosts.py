@@ -8,7 +8,7 @@ from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, Self
 
-from thinwire._base import log
+from thinwire._base import log, pauses
 from thinwire._base.importing import when_imported
 from thinwire.errors import InputError
 from thinwire.share._coded.links import LAST_WORD, LINGER, Connections
@@ -97,6 +97,12 @@ class CodedFirstHost:
         """Take a joiner's connection. Blocks until it is over."""
         self._connections.serve(Link(sock, _MAX_ANSWER), name)
 
+    def drop(self, name: str, reason: str) -> None:
+        """End a joiner's connection, if it has one. It may connect again. For any thread."""
+        for joiner in list(self._connections.by_rank.values()):
+            if joiner.name == name:
+                joiner.link.close(reason=reason)
+
     def expect_joiner(self) -> None:
         """A PC has connected. This engine waits for its joiners anyway."""
 
@@ -146,6 +152,7 @@ class CodedJoiner:
         without_tf32 = partial(torch.backends.cudnn.flags, enabled=True, allow_tf32=False)
         while True:
             link = Link(self._connect())
+            paused_before = pauses.paused_seconds()
             comm = WorkerComm(link)
             self._say(f"multiplying coded blocks on {device}")
             try:
@@ -163,4 +170,5 @@ class CodedJoiner:
                 link.close()
             if comm.dismissed:
                 return None
-            self._say(f"lost the first host: {link.reason}. Connecting again")
+            if pauses.paused_seconds() == paused_before:  # the first host drops a paused joiner
+                self._say(f"lost the first host: {link.reason}. Connecting again")

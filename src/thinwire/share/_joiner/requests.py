@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from thinwire._base import log
+from thinwire._base import log, pauses
 from thinwire._base.observing import one_line
 from thinwire._base.patching import substitute
 from thinwire.share import _time
@@ -88,6 +88,7 @@ class Session:
         self._name = "this PC"
         self._first = "the first host"
         self._link: Link | None = None
+        self._paused_before = 0.0
         self._inbox: deque[tuple[Any, list[torch.Tensor]]] = deque()
         self._cancelled: set[int] = set()
         self._sums: dict[tuple[int, NormUse], torch.Tensor] = {}
@@ -125,11 +126,16 @@ class Session:
     @contextlib.contextmanager
     def _connected(self) -> Iterator[None]:
         """A new connection begins anew, with an offer and a check."""
-        self._link = self._link or self._connect()
+        if self._link is None:
+            self._link = self._connect()
+            self._paused_before = pauses.paused_seconds()
         try:
             yield
         except LinkClosedError as error:
-            self._terminal.say(f"{self._first} is out of reach ({error}). Connecting again")
+            if pauses.paused_seconds() == self._paused_before:
+                self._terminal.say(f"{self._first} is out of reach ({error}). Connecting again")
+            else:  # the first host drops a paused joiner
+                self._terminal.say(f"connecting to {self._first} again")
             self._silence = Silence()
             self._link.close()
             self._link = None

@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from thinwire._base import log
+from thinwire._base import log, pauses
 from thinwire._base.devices import spare_memory
 from thinwire._base.observing import one_line
 from thinwire._base.system.kind import has_windows_drivers
@@ -125,6 +125,7 @@ class Moment:
         self.time = _time.now()
         self.is_on_card = device.type not in ("cpu", "meta")
         self._excluded = excluded
+        self._paused = pauses.paused_seconds()
         self._device = device
         self._event: Any = None
         self._has_caught_up = False
@@ -167,6 +168,7 @@ class Moment:
         if self._event is not None and self._device == earlier._device:
             with log.tolerating(_ASKING):
                 on_card = earlier._event.elapsed_time(self._event) / 1000
+                on_card -= self._paused - earlier._paused  # a GPU's clock knows of no pause
         excluded = self._excluded - earlier._excluded
         return max(0.0, self.time - earlier.time - excluded), max(0.0, on_card - excluded)
 

@@ -140,8 +140,9 @@ class Link:
                 raise LinkClosedError(self.reason)
         return None
 
-    def close(self, linger: float = 0.0) -> None:
+    def close(self, linger: float = 0.0, reason: str = "") -> None:
         """End the connection, after waiting so many seconds at most for the other side to do so."""
+        self.reason = reason or self.reason
         self.closed.wait(linger)
         with self._changed:
             self.closed.set()
