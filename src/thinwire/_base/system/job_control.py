@@ -14,6 +14,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 
 from thinwire._base.interrupts import handling
 from thinwire._base.system import kind
@@ -40,15 +41,19 @@ while not select.select([0], [], [], 0.2)[0]:
 """
 
 
+@dataclass
 class _State:
     """Only the main thread uses it, where Python runs the handlers of signals."""
 
-    is_handled = False
-    is_woken = False
-    depth = 0
+    is_handled: bool = False
+    is_woken: bool = False
+    depth: int = 0
     deferred: Callable[[], None] | None = None
-    continued_at = -1.0
+    continued_at: float = -1.0
     asked_at: float | None = None
+
+
+_state = _State()
 
 
 @contextlib.contextmanager
@@ -62,21 +67,21 @@ def on_ctrl_z(pause: Callable[[], None]) -> Iterator[None]:
         try:
             pause()
         finally:
-            _State.asked_at = None
+            _state.asked_at = None
 
     def on_stop(*_: object) -> None:
-        if _State.asked_at is None:
-            _State.asked_at = time.time()
+        if _state.asked_at is None:
+            _state.asked_at = time.time()
             with undisturbed():
-                _State.deferred = act
+                _state.deferred = act
 
-    was_handled = _State.is_handled
-    _State.is_handled = True
+    was_handled = _state.is_handled
+    _state.is_handled = True
     try:
         with handling({signal.SIGTSTP: on_stop, signal.SIGCONT: _on_continue}):
             yield
     finally:
-        _State.is_handled = was_handled
+        _state.is_handled = was_handled
 
 
 @contextlib.contextmanager
@@ -85,13 +90,13 @@ def undisturbed() -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    _State.depth += 1
+    _state.depth += 1
     try:
         yield
     finally:
-        _State.depth -= 1
-        if not _State.depth and (act := _State.deferred):
-            _State.deferred = None
+        _state.depth -= 1
+        if not _state.depth and (act := _state.deferred):
+            _state.deferred = None
             act()
 
 
@@ -110,18 +115,18 @@ def stop_until_continued(lines: Sequence[socket.socket] = ()) -> bool:
     handler = signal.signal(signal.SIGTSTP, signal.SIG_DFL)
     try:
         # Another process of the job may have stopped at once, and the user may have typed `fg`.
-        if _State.asked_at is None or _State.continued_at < _State.asked_at - _CROSSED:
+        if _state.asked_at is None or _state.continued_at < _state.asked_at - _CROSSED:
             signal.raise_signal(signal.SIGTSTP)
     finally:
         signal.signal(signal.SIGTSTP, handler)
         answer = waker.communicate()[0] if waker else b""
-    _State.is_woken = bool(answer)
-    return _State.is_woken
+    _state.is_woken = bool(answer)
+    return _state.is_woken
 
 
 def stop_again() -> None:
     """If a closed connection has ended the last stop, wait for the user after all. Blocks."""
-    if _State.is_woken and threading.current_thread() is threading.main_thread():
+    if _state.is_woken and threading.current_thread() is threading.main_thread():
         stop_until_continued()
 
 
@@ -142,13 +147,13 @@ def _start_waker(lines: Sequence[socket.socket]) -> subprocess.Popen[bytes] | No
 
 
 def _on_continue(*_: object) -> None:
-    _State.continued_at = time.time()
+    _state.continued_at = time.time()
 
 
 def _stop_as_usual() -> None:
     """A forked process, such as a loader's worker, has nobody to tell."""
-    if _State.is_handled:
-        _State.is_handled = False
+    if _state.is_handled:
+        _state.is_handled = False
         signal.signal(signal.SIGTSTP, signal.SIG_DFL)
         signal.signal(signal.SIGCONT, signal.SIG_DFL)
 
