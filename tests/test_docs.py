@@ -261,7 +261,7 @@ def test_every_page_is_once_in_the_index_or_on_a_subjects_landing_page():
 
 
 def test_every_reproduction_has_a_verdict():
-    from thinwire.reproduce.table import REPRODUCTIONS
+    from thinwire.api.reproduce.table import REPRODUCTIONS
 
     page = (HOUSE / "benchmarks/published/RESULTS.md").read_text()
     verdicts = page.split("\n## ")[0]

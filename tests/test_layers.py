@@ -85,7 +85,7 @@ RESERVED = {
         "run/_unedited/_machine.py",
         "run/_unedited/_workers.py",
         "run/_unedited/rank.py",
-        "reproduce/_examples/train.py",  # a user's script, which the package only copies
+        "api/reproduce/_examples/train.py",  # a user's script, which the package only copies
         "api/_demo_run/script.py",  # a user's script too
         "api/_doctor/ddp_script.py",
     ),

@@ -29,11 +29,11 @@ import torch
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from common._stored_rows import Row, StoredRows
+from thinwire.api.reproduce import fedcv
 from thinwire.federated import central, simulate
 from thinwire.federated.images import ImageWorkload, settings_for
 from thinwire.federated.simulation import alone
 from thinwire.federated.study import train_images
-from thinwire.reproduce import fedcv
 from thinwire.vision.splits import split_clients
 from thinwire.vision.task import ModelSettings, VisionTask
 

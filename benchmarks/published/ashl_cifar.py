@@ -26,8 +26,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from common._stored_rows import Row, StoredRows
 from thinwire._base.allocator import keep_freed_memory
-from thinwire.reproduce import _ashl_stages as stages
-from thinwire.reproduce._ashl_stages import ALONE, SYNCHRONOUS, Outcome, Setting
+from thinwire.api.reproduce import _ashl_stages as stages
+from thinwire.api.reproduce._ashl_stages import ALONE, SYNCHRONOUS, Outcome, Setting
 
 RESULTS = Path(__file__).parents[1] / "results" / "ashl_cifar.jsonl"
 TUNING_SEED = 100

@@ -27,11 +27,11 @@ from torch import nn
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from common.netns import Lab, awake, why_not
+from thinwire.api.reproduce import _ashl_stages as stages
+from thinwire.api.reproduce._uneven_bed import BATCH
 from thinwire.methods import ADSP
 from thinwire.report import read_record
 from thinwire.report.record import Eval
-from thinwire.reproduce import _ashl_stages as stages
-from thinwire.reproduce._uneven_bed import BATCH
 
 CLUSTER, FASTER = "slow links", 40
 BED, TASK = stages.BEDS[CLUSTER], "ashl_hosts:Paced"

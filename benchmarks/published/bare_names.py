@@ -36,8 +36,8 @@ import torch
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from common._stored_rows import Row, StoredRows
+from thinwire.api.reproduce._example_files import write_examples
 from thinwire.compress._native import kernels
-from thinwire.reproduce._example_files import write_examples
 from thinwire.tasks.data import CIFAR10
 
 HERE = Path(__file__).resolve().parent

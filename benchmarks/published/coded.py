@@ -30,8 +30,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from common._spread import spread
 from common.netns import Lab, why_not
 from thinwire._base.allocator import keep_freed_memory
+from thinwire.api.reproduce._sazd_bed import accuracy
 from thinwire.coded import CodedLinear, Master, NotEnoughAnswersError, make_code, serve_coded
-from thinwire.reproduce._sazd_bed import accuracy
 from thinwire.tasks import load_task
 from thinwire.testing.processes import run_processes
 from thinwire.wire import Packet

@@ -22,9 +22,9 @@ import torch
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from common._spread import spread
+from thinwire.api.reproduce._uneven_bed import BATCH, Small, Trained, train
 from thinwire.cluster import Cluster, Node
 from thinwire.methods import LAGS, SSGD, Method
-from thinwire.reproduce._uneven_bed import BATCH, Small, Trained, train
 from thinwire.run.settings import TrainSettings
 from thinwire.tasks.images import Cifar10
 

@@ -95,7 +95,7 @@ def train(folder: str, method: str, arguments: list[str], place: dict[str, str])
     with open("log", "ab") as log:
         os.dup2(log.fileno(), 1)
         os.dup2(log.fileno(), 2)
-    sys.argv = [str(resources.files("thinwire") / "reproduce/_examples/train.py"), *arguments]
+    sys.argv = [str(resources.files("thinwire") / "api/reproduce/_examples/train.py"), *arguments]
     if method in ALONE:
         runpy.run_path(sys.argv[0], run_name="__main__")
     else:

@@ -21,7 +21,7 @@ from pathlib import Path
 
 import torch
 
-from thinwire.reproduce._rounds_bed import TASK, Trained, train
+from thinwire.api.reproduce._rounds_bed import TASK, Trained, train
 from thinwire.run.settings import MethodSpec
 from thinwire.tasks import Text
 

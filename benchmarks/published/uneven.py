@@ -19,9 +19,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from thinwire.reproduce import adsp, ashl, astw, odsgd
-from thinwire.reproduce._uneven_bed import Small, Trained, fashion
-from thinwire.reproduce.line import Line
+from thinwire.api.reproduce import adsp, ashl, astw, odsgd
+from thinwire.api.reproduce._uneven_bed import Small, Trained, fashion
+from thinwire.api.reproduce.line import Line
 from thinwire.tasks.images import Cifar10, FashionMnist
 
 TUNING_SEED = 100

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from thinwire.api.reproduce._example_files import write_examples
+from thinwire.api.reproduce.table import REPRODUCTIONS
 from thinwire.cli._help import ADVICE
-from thinwire.reproduce._example_files import write_examples
-from thinwire.reproduce.table import REPRODUCTIONS
 from thinwire.wire.store import host_store
 
 DOCS = Path(__file__).parents[2] / "docs"

@@ -6,12 +6,12 @@ import json
 
 import pytest
 
+from thinwire.api.reproduce._sazd_bed import iteration
+from thinwire.api.reproduce.bench import Network
 from thinwire.coded import Pauses
 from thinwire.coded.timing import LayerShape, step_time
 from thinwire.models import describe
 from thinwire.planner.coding import large_layers
-from thinwire.reproduce._sazd_bed import iteration
-from thinwire.reproduce.bench import Network
 
 CLUSTER = ("--nodes", "4", "--link", "10gbit", "--device-flops", "10 GFLOP/s")
 

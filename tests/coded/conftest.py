@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from thinwire.api.reproduce._sazd_bed import LateAnswers
 from thinwire.cluster import Cluster, Node
 from thinwire.coded import Master, serve_coded
-from thinwire.reproduce._sazd_bed import LateAnswers
 from thinwire.wire import Comm, FaultPlan
 from thinwire.wire.faults import Fault
 from thinwire.wire.virtual import World

@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch import nn
 
+from thinwire.api.reproduce._uneven_bed import cluster_of, train
 from thinwire.methods import SAPS
-from thinwire.reproduce._uneven_bed import cluster_of, train
 from thinwire.run.settings import TrainSettings
 from thinwire.testing.toys import Moons
 

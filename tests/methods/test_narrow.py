@@ -7,11 +7,11 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from thinwire.api.reproduce._rounds_bed import scene_of
 from thinwire.errors import InputError
 from thinwire.methods.fit import check_collectives
 from thinwire.planner import make_workload, quick_cluster
 from thinwire.planner.simulate import Scene, simulate
-from thinwire.reproduce._rounds_bed import scene_of
 from thinwire.run.settings import MethodSpec
 from thinwire.wire.virtual import World
 from thinwire.worker import Plan, Worker

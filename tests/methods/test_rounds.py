@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from thinwire._base import flat
+from thinwire.api.reproduce._rounds_bed import scene_of
 from thinwire.cluster import load_cluster
 from thinwire.collectives import pieces
 from thinwire.collectives.sites import all_reduce_by_sites, all_reduce_in_site
@@ -17,7 +18,6 @@ from thinwire.methods import StreamingDiLoCo
 from thinwire.methods.background import start_sum_in_pieces, start_sum_with_feedback, sum_in_4_bits
 from thinwire.planner import make_workload, quick_cluster
 from thinwire.planner.simulate import Scene, simulate
-from thinwire.reproduce._rounds_bed import scene_of
 from thinwire.run.settings import MethodSpec
 from thinwire.wire.virtual import World
 from thinwire.worker import worker

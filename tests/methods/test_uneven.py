@@ -12,6 +12,7 @@ import pytest
 import torch
 from torch import nn
 
+from thinwire.api.reproduce._uneven_bed import BATCH, Trained, cluster_of, train
 from thinwire.cluster import Cluster
 from thinwire.errors import InputError
 from thinwire.methods import (
@@ -37,7 +38,6 @@ from thinwire.methods.adsp import RateSearch, implicit_momentum, reward
 from thinwire.methods.ashl import Profile, plan_cycle
 from thinwire.methods.changes import Changes
 from thinwire.methods.serving import Message, Rule, Served
-from thinwire.reproduce._uneven_bed import BATCH, Trained, cluster_of, train
 from thinwire.run.settings import TrainSettings
 from thinwire.tasks import Task
 from thinwire.testing.toys import Moons, Quadratic

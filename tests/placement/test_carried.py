@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from thinwire.api.reproduce.ddto import random_scenario
 from thinwire.placement import carry_out, evaluate, load_scenario
 from thinwire.placement.solvers import Greedy, Random
-from thinwire.reproduce.ddto import random_scenario
 
 
 @pytest.mark.parametrize("solver", [Greedy(), Random(0), Random(1)])

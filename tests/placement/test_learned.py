@@ -5,10 +5,10 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from thinwire.api.reproduce.ddto import binary_scenario, decisions_after_change, random_scenario
 from thinwire.errors import InputError
 from thinwire.placement import SOLVERS, Exhaustive, compare, evaluate
 from thinwire.placement.learned import DDTO
-from thinwire.reproduce.ddto import binary_scenario, decisions_after_change, random_scenario
 
 
 def test_the_same_seed_decides_the_same():

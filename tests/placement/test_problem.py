@@ -7,9 +7,9 @@ import dataclasses
 import numpy as np
 import pytest
 
+from thinwire.api.reproduce.ddto import random_scenario
 from thinwire.placement import Problem, evaluate
 from thinwire.placement.problem import Demand
-from thinwire.reproduce.ddto import random_scenario
 
 
 def test_work_on_the_device_takes_its_time_and_energy_and_no_radio(pair):

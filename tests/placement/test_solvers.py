@@ -5,11 +5,11 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from thinwire.api.reproduce.ddto import random_scenario
 from thinwire.errors import InputError
 from thinwire.placement import Exhaustive, Priced, Problem, evaluate
 from thinwire.placement.bounds import MixedInteger
 from thinwire.placement.solvers import Everywhere, Greedy, Random
-from thinwire.reproduce.ddto import random_scenario
 
 
 def cost(problem: Problem, places: np.ndarray) -> float:

@@ -162,7 +162,7 @@ def test_the_range_of_continuous_counts_that_its_rounds_get_thinner_first(switch
 
 
 def test_steps_that_others_measured_on_four_gpus_lie_in_the_range():
-    text = resources.files("thinwire.reproduce").joinpath("four_l40s_grid.csv").read_text()
+    text = resources.files("thinwire.api.reproduce").joinpath("four_l40s_grid.csv").read_text()
     cells = [cell for cell in csv.DictReader(text.splitlines()) if cell["link_mbit_s"] != "0"]
     assert len(cells) == 22
     for cell in cells:

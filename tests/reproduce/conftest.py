@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from thinwire.reproduce import Result
-from thinwire.reproduce.line import Line
+from thinwire.api.reproduce import Result
+from thinwire.api.reproduce.line import Line
 
 
 @pytest.fixture

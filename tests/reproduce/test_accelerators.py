@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from thinwire.api.reproduce.accelerators import AcceleratorsPaper
 from thinwire.bench import Card
 from thinwire.bench.card import list_name
 from thinwire.bench.measure import Row
 from thinwire.bench.mode import Mode
 from thinwire.errors import InputError
-from thinwire.reproduce.accelerators import AcceleratorsPaper
 
 
 def card(*, large: bool) -> str:

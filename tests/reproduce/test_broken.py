@@ -15,14 +15,8 @@ import numpy as np
 import pytest
 
 from thinwire import methods
-from thinwire.coded import Code
-from thinwire.methods.averaging import ServerOptimizer
-from thinwire.methods.changes import Changes
-from thinwire.methods.sparseloco import SparseLoCo
-from thinwire.methods.streaming import StreamingDiLoCo
-from thinwire.placement import SOLVERS
-from thinwire.reproduce import _ashl_stages as stages
-from thinwire.reproduce import (
+from thinwire.api.reproduce import _ashl_stages as stages
+from thinwire.api.reproduce import (
     adsp,
     ashl,
     astw,
@@ -39,8 +33,14 @@ from thinwire.reproduce import (
     saps,
     sazd,
 )
-from thinwire.reproduce._uneven_bed import Small
-from thinwire.reproduce.line import RUNNING
+from thinwire.api.reproduce._uneven_bed import Small
+from thinwire.api.reproduce.line import RUNNING
+from thinwire.coded import Code
+from thinwire.methods.averaging import ServerOptimizer
+from thinwire.methods.changes import Changes
+from thinwire.methods.sparseloco import SparseLoCo
+from thinwire.methods.streaming import StreamingDiLoCo
+from thinwire.placement import SOLVERS
 from thinwire.tasks import Digits
 from thinwire.testing.toys import Quadratic
 

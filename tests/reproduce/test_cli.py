@@ -10,9 +10,9 @@ from typing import ClassVar
 
 import pytest
 
+from thinwire.api.reproduce import Result
+from thinwire.api.reproduce.line import Line
 from thinwire.report.screen import Screen
-from thinwire.reproduce import Result
-from thinwire.reproduce.line import Line
 
 cli = importlib.import_module("thinwire.cli.main")
 
@@ -103,6 +103,6 @@ class Waiting(Tiny):
 
 
 def test_a_pipe_gets_progress_while_the_reproduction_runs(thinwire, monkeypatch):
-    monkeypatch.setattr("thinwire.reproduce._progress._INTERVAL", 0.01)
+    monkeypatch.setattr("thinwire.api.reproduce._progress._INTERVAL", 0.01)
     monkeypatch.setattr(Screen, "print", lambda _, text: Waiting.printed.put(text))
     assert thinwire("own_papers:Waiting")[0] == 0

@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from thinwire.api.reproduce import ddto
 from thinwire.placement import evaluate
-from thinwire.reproduce import ddto
 
 
 def test_ddlo_costs_what_its_authors_formula_says():

@@ -10,12 +10,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from thinwire.energy.curve import Curve, Point, cheapest
-from thinwire.energy.fit import fit
-from thinwire.energy.search import search
-from thinwire.errors import InputError
-from thinwire.reproduce import load_reproduction, with_data
-from thinwire.reproduce.dvfs import (
+from thinwire.api.reproduce import load_reproduction, with_data
+from thinwire.api.reproduce.dvfs import (
     GRIDS,
     KERNELS,
     TwoClockModel,
@@ -24,6 +20,10 @@ from thinwire.reproduce.dvfs import (
     read_kernels,
     read_workloads,
 )
+from thinwire.energy.curve import Curve, Point, cheapest
+from thinwire.energy.fit import fit
+from thinwire.energy.search import search
+from thinwire.errors import InputError
 
 FIVE = [757.0, 952.0, 1140.0, 1335.0, 1530.0]
 TEN_PERCENT = {

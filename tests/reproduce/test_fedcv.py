@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 from PIL import Image
 
+from thinwire.api.reproduce import fedcv
 from thinwire.errors import InputError
-from thinwire.reproduce import fedcv
 
 pytestmark = pytest.mark.slow
 

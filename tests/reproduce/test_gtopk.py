@@ -7,9 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from thinwire.collectives import costs
-from thinwire.reproduce import load_reproduction
-from thinwire.reproduce.gtopk import (
+from thinwire.api.reproduce import load_reproduction
+from thinwire.api.reproduce.gtopk import (
     ALPHA_BETA,
     DEVICE,
     METHODS,
@@ -23,6 +22,7 @@ from thinwire.reproduce.gtopk import (
     iteration,
     own_share,
 )
+from thinwire.collectives import costs
 
 VGG = MODELS[0]
 PAGE = Path(__file__).parents[2] / "benchmarks/published/RESULTS.md"

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from schedule_formulas import next_budgets, sparse_finish
 
-from thinwire.reproduce import lags, load_reproduction
-from thinwire.reproduce.lags import MODELS, WORKERS, Model
+from thinwire.api.reproduce import lags, load_reproduction
+from thinwire.api.reproduce.lags import MODELS, WORKERS, Model
 from thinwire.schedule import Cost, kept_of, layer_ratios, ring, whole
 
 BY_NAME = {model.title: model for model in MODELS}

@@ -4,10 +4,10 @@ import json
 
 import pytest
 
+from thinwire.api.reproduce import Result
+from thinwire.api.reproduce.line import Line, resting_on
+from thinwire.api.reproduce.render import evidence
 from thinwire.errors import InputError
-from thinwire.reproduce import Result
-from thinwire.reproduce.line import Line, resting_on
-from thinwire.reproduce.render import evidence
 
 
 def line(**fields) -> Line:

@@ -6,8 +6,8 @@ import dataclasses
 
 import pytest
 
-from thinwire.reproduce import load_reproduction, lossless_survey
-from thinwire.reproduce.lossless_survey import (
+from thinwire.api.reproduce import load_reproduction, lossless_survey
+from thinwire.api.reproduce.lossless_survey import (
     MODELS,
     NETWORKS,
     RDMA,

@@ -6,9 +6,9 @@ import statistics
 
 import pytest
 
-from thinwire.reproduce import load_reproduction, mgwfbp
-from thinwire.reproduce.mgwfbp import CASES, SCHEDULES
-from thinwire.reproduce.render import report
+from thinwire.api.reproduce import load_reproduction, mgwfbp
+from thinwire.api.reproduce.mgwfbp import CASES, SCHEDULES
+from thinwire.api.reproduce.render import report
 
 
 @pytest.mark.slow

@@ -2,9 +2,9 @@ from __future__ import annotations
 
 import pytest
 
+from thinwire.api.reproduce import load_reproduction
+from thinwire.api.reproduce import oktopk as volume
 from thinwire.collectives import traffic
-from thinwire.reproduce import load_reproduction
-from thinwire.reproduce import oktopk as volume
 
 
 @pytest.mark.slow

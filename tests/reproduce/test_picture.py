@@ -6,7 +6,7 @@ from xml.etree import ElementTree
 import pytest
 from rich.console import Console
 
-from thinwire.reproduce import Result, picture_page, picture_svg, report
+from thinwire.api.reproduce import Result, picture_page, picture_svg, report
 
 
 def test_the_picture_is_a_document_of_its_own_with_a_dot_for_each_pair(small):

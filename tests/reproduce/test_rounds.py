@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from thinwire.reproduce.diloco import DiLoCoPaper
-from thinwire.reproduce.wan_grid import WanGrid
+from thinwire.api.reproduce.diloco import DiLoCoPaper
+from thinwire.api.reproduce.wan_grid import WanGrid
 
 pytestmark = pytest.mark.slow
 

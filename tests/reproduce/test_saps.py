@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from thinwire.reproduce.saps import SAPSPaper
+from thinwire.api.reproduce.saps import SAPSPaper
 
 
 @pytest.mark.slow

@@ -7,10 +7,10 @@ import math
 import pytest
 import torch
 
+from thinwire.api.reproduce import load_reproduction, sazd
+from thinwire.api.reproduce._sazd_bed import decode_error, iteration
+from thinwire.api.reproduce._sazd_public import trained_accuracy
 from thinwire.coded import make_code
-from thinwire.reproduce import load_reproduction, sazd
-from thinwire.reproduce._sazd_bed import decode_error, iteration
-from thinwire.reproduce._sazd_public import trained_accuracy
 
 
 def test_the_public_form_keeps_plain_blocks_and_shifts_block_j_of_sum_i_by_i_times_j_rows():

@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
+from thinwire.api.reproduce import REPRODUCTIONS, load_reproduction
 from thinwire.errors import InputError
-from thinwire.reproduce import REPRODUCTIONS, load_reproduction
 
 
 @pytest.mark.parametrize("name", REPRODUCTIONS)
@@ -19,7 +19,7 @@ def test_every_entry_is_found_by_its_own_name_and_has_a_paper(name):
     [
         ("gtpok", "did you mean 'gtopk'"),
         ("no_such_module:Paper", "no_such_module"),
-        ("thinwire.reproduce:Nothing", "has no Nothing"),
+        ("thinwire.api.reproduce:Nothing", "has no Nothing"),
         ("thinwire.errors:nearest", "has no run"),
         (":", "unknown"),
     ],

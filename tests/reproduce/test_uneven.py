@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from thinwire.api.reproduce import adsp, ashl, astw, load_reproduction, odsgd
+from thinwire.api.reproduce._uneven_bed import Small
+from thinwire.api.reproduce.base import with_data
 from thinwire.errors import InputError
-from thinwire.reproduce import adsp, ashl, astw, load_reproduction, odsgd
-from thinwire.reproduce._uneven_bed import Small
-from thinwire.reproduce.base import with_data
 from thinwire.tasks.digits import Digits
 from thinwire.testing.toys import Quadratic
 

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from thinwire.api.reproduce.skin import SkinPaper
 from thinwire.errors import InputError
-from thinwire.reproduce.skin import SkinPaper
 from thinwire.skin import encoders, fitting
 
 pytestmark = pytest.mark.slow

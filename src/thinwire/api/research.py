@@ -17,7 +17,7 @@ from thinwire.units import format_rate
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from thinwire.reproduce import Result
+    from thinwire.api.reproduce import Result
     from thinwire.testing.findings import Finding
 
 _MAX_WORKERS = 512
@@ -50,8 +50,8 @@ def reproduce(
 
     `console` shows the progress.
     """
-    from thinwire.reproduce import load_reproduction, picture_page, picture_svg, with_data
-    from thinwire.reproduce._progress import showing_progress
+    from thinwire.api.reproduce import load_reproduction, picture_page, picture_svg, with_data
+    from thinwire.api.reproduce._progress import showing_progress
 
     job = ["reproduce", name, data]
     check_output("--json", json_, job)
@@ -73,7 +73,7 @@ def reproduce(
 
 def write_examples(folder: Path) -> list[str]:
     """Write the files that the lines of docs/papers.md name, and return a sentence on each."""
-    from thinwire.reproduce import _example_files
+    from thinwire.api.reproduce import _example_files
 
     return list(_example_files.write_examples(folder))
 

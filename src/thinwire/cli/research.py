@@ -61,9 +61,9 @@ def cite(
 
     thinwire cite gtopk
     """
+    from thinwire.api.reproduce.table import REPRODUCTIONS
     from thinwire.methods import METHODS, load_method
     from thinwire.methods.table import plain_name
-    from thinwire.reproduce.table import REPRODUCTIONS
 
     # MG-WFBP is a setting of another paper's method, and SAZD is no method at all.
     system = None if plain_name(name) in METHODS else REPRODUCTIONS.get(plain_name(name))
@@ -114,7 +114,7 @@ def reproduce(
         )
     if examples and (list_ or name or json_ or plot or data):
         raise InputError("--examples takes no other argument: it writes the files of all papers")
-    from thinwire import reproduce as reproducing
+    from thinwire.api import reproduce as reproducing
     from thinwire.api import research
 
     console = page()

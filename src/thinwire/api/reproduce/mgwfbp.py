@@ -12,13 +12,13 @@ from dataclasses import dataclass, replace
 from functools import cache
 from typing import ClassVar
 
+from thinwire.api.reproduce._fitting import error_lines, percent_off
+from thinwire.api.reproduce._method_bed import step_time
+from thinwire.api.reproduce.base import result_of
+from thinwire.api.reproduce.bench import Network
+from thinwire.api.reproduce.line import Line, Result, resting_on
 from thinwire.methods import WFBP, Paper
 from thinwire.models import published_table
-from thinwire.reproduce._fitting import error_lines, percent_off
-from thinwire.reproduce._method_bed import step_time
-from thinwire.reproduce.base import result_of
-from thinwire.reproduce.bench import Network
-from thinwire.reproduce.line import Line, Result, resting_on
 from thinwire.schedule import (
     Cost,
     Groups,

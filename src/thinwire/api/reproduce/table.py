@@ -5,26 +5,26 @@ from __future__ import annotations
 from collections.abc import Callable
 from importlib import import_module
 
+from thinwire.api.reproduce.accelerators import AcceleratorsPaper
+from thinwire.api.reproduce.adsp import ADSPPaper
+from thinwire.api.reproduce.ashl import ASHLPaper
+from thinwire.api.reproduce.astw import ASTWPaper
+from thinwire.api.reproduce.base import Reproduction
+from thinwire.api.reproduce.ddto import DDTOPaper
+from thinwire.api.reproduce.diloco import DiLoCoPaper
+from thinwire.api.reproduce.dvfs import DVFSPaper
+from thinwire.api.reproduce.fedcv import FedCVPaper
+from thinwire.api.reproduce.gtopk import GTopKPaper
+from thinwire.api.reproduce.lags import LAGSPaper
+from thinwire.api.reproduce.lossless_survey import LosslessSurvey
+from thinwire.api.reproduce.mgwfbp import MGWFBPPaper
+from thinwire.api.reproduce.odsgd import ODSGDPaper
+from thinwire.api.reproduce.oktopk import OkTopkVolume
+from thinwire.api.reproduce.saps import SAPSPaper
+from thinwire.api.reproduce.sazd import SAZDPaper
+from thinwire.api.reproduce.skin import SkinPaper
+from thinwire.api.reproduce.wan_grid import WanGrid
 from thinwire.errors import InputError, nearest
-from thinwire.reproduce.accelerators import AcceleratorsPaper
-from thinwire.reproduce.adsp import ADSPPaper
-from thinwire.reproduce.ashl import ASHLPaper
-from thinwire.reproduce.astw import ASTWPaper
-from thinwire.reproduce.base import Reproduction
-from thinwire.reproduce.ddto import DDTOPaper
-from thinwire.reproduce.diloco import DiLoCoPaper
-from thinwire.reproduce.dvfs import DVFSPaper
-from thinwire.reproduce.fedcv import FedCVPaper
-from thinwire.reproduce.gtopk import GTopKPaper
-from thinwire.reproduce.lags import LAGSPaper
-from thinwire.reproduce.lossless_survey import LosslessSurvey
-from thinwire.reproduce.mgwfbp import MGWFBPPaper
-from thinwire.reproduce.odsgd import ODSGDPaper
-from thinwire.reproduce.oktopk import OkTopkVolume
-from thinwire.reproduce.saps import SAPSPaper
-from thinwire.reproduce.sazd import SAZDPaper
-from thinwire.reproduce.skin import SkinPaper
-from thinwire.reproduce.wan_grid import WanGrid
 
 REPRODUCTIONS: dict[str, Callable[[], Reproduction]] = {
     "accelerators": AcceleratorsPaper,
@@ -69,5 +69,5 @@ def load_reproduction(name: str) -> Reproduction:
         raise InputError(f"reproduction {name!r}: {module} has no {attribute}") from None
     made = found() if isinstance(found, type) else found
     if not callable(getattr(made, "run", None)):
-        raise InputError(f"reproduction {name!r}: it has no run(), see thinwire.reproduce")
+        raise InputError(f"reproduction {name!r}: it has no run(), see thinwire.api.reproduce")
     return made

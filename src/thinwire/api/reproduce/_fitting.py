@@ -5,7 +5,7 @@ from __future__ import annotations
 import statistics
 from collections.abc import Callable, Iterator, Sequence
 
-from thinwire.reproduce.line import Line
+from thinwire.api.reproduce.line import Line
 
 
 def bisect(too_slow: Callable[[float], bool], slow: float, fast: float, halvings: int) -> float:

@@ -14,18 +14,18 @@ from dataclasses import dataclass
 from functools import cache
 from typing import ClassVar
 
-from thinwire.methods import LAGS, SSGD, Paper, TopK
-from thinwire.models import published_table
-from thinwire.reproduce._fitting import bisect
-from thinwire.reproduce._method_bed import (
+from thinwire.api.reproduce._fitting import bisect
+from thinwire.api.reproduce._method_bed import (
     digits_note,
     learns_like_dense,
     step_time,
     train_digits,
 )
-from thinwire.reproduce.base import result_of
-from thinwire.reproduce.bench import Network
-from thinwire.reproduce.line import Line, Result, resting_on
+from thinwire.api.reproduce.base import result_of
+from thinwire.api.reproduce.bench import Network
+from thinwire.api.reproduce.line import Line, Result, resting_on
+from thinwire.methods import LAGS, SSGD, Paper, TopK
+from thinwire.models import published_table
 from thinwire.schedule import (
     Cost,
     Load,

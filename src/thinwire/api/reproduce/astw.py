@@ -8,15 +8,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar, cast
 
+from thinwire.api.reproduce._uneven_bed import Trained, cluster_of, fashion, train
+from thinwire.api.reproduce.base import result_of
+from thinwire.api.reproduce.line import Line, Result, resting_on
 from thinwire.methods import (
     ASTW,
     FedAvg,
     Method,
     Paper,
 )
-from thinwire.reproduce._uneven_bed import Trained, cluster_of, fashion, train
-from thinwire.reproduce.base import result_of
-from thinwire.reproduce.line import Line, Result, resting_on
 from thinwire.run.settings import TrainSettings
 from thinwire.tasks import Task
 

@@ -16,11 +16,11 @@ from markupsafe import Markup
 from rich.console import Group, RenderableType
 from rich.text import Text
 
+from thinwire.api.reproduce.line import BASES, KINDS, Line, Result
 from thinwire.report import svg
 from thinwire.report.charts import Axis, Chart, frame, ticks
 from thinwire.report.pages import fill
 from thinwire.report.table import Cell, Table
-from thinwire.reproduce.line import BASES, KINDS, Line, Result
 
 KIND_WORDS = "; ".join(f"{kind}: {meaning}" for kind, meaning in KINDS.items())
 """What the kinds of lines mean, in one sentence."""

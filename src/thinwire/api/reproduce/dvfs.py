@@ -16,6 +16,8 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from thinwire._base.tables import read_sheet
+from thinwire.api.reproduce.base import result_of
+from thinwire.api.reproduce.line import Kind, Line, Result, resting_on
 from thinwire.energy.curve import Curve, Point, cheapest
 from thinwire.energy.fit import Array, fit
 from thinwire.energy.search import search
@@ -23,8 +25,6 @@ from thinwire.energy.slack import measured_curves
 from thinwire.errors import InputError
 from thinwire.extras import needs
 from thinwire.methods import Paper
-from thinwire.reproduce.base import result_of
-from thinwire.reproduce.line import Kind, Line, Result, resting_on
 
 WORKLOADS = "gpu_dvfs_v100_workloads.csv"
 """Columns workload, core_mhz, relative_speed, power_w."""

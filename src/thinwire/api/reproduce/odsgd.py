@@ -9,6 +9,9 @@ from functools import partial
 from pathlib import Path
 from typing import ClassVar, cast
 
+from thinwire.api.reproduce._uneven_bed import BATCH, Trained, cluster_of, fashion, train
+from thinwire.api.reproduce.base import result_of
+from thinwire.api.reproduce.line import Line, Result, resting_on
 from thinwire.methods import (
     ASGD,
     ODSGD,
@@ -16,9 +19,6 @@ from thinwire.methods import (
     Paper,
     ParameterServer,
 )
-from thinwire.reproduce._uneven_bed import BATCH, Trained, cluster_of, fashion, train
-from thinwire.reproduce.base import result_of
-from thinwire.reproduce.line import Line, Result, resting_on
 from thinwire.run.settings import TrainSettings
 from thinwire.tasks import Task
 

@@ -9,6 +9,8 @@ from typing import ClassVar
 
 import torch
 
+from thinwire.api.reproduce.base import result_of
+from thinwire.api.reproduce.line import Line, Result, resting_on
 from thinwire.bench import networks, read_card
 from thinwire.bench.card import list_name
 from thinwire.bench.operations import operations
@@ -16,8 +18,6 @@ from thinwire.bench.work import counted_flops
 from thinwire.energy.slack import measured_curves
 from thinwire.errors import InputError
 from thinwire.methods import Paper
-from thinwire.reproduce.base import result_of
-from thinwire.reproduce.line import Line, Result, resting_on
 
 _GFLOP = {
     "matmul 2048": 17.2,

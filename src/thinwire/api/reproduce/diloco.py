@@ -8,13 +8,13 @@ from dataclasses import dataclass
 from functools import partial
 from typing import ClassVar, cast
 
+from thinwire.api.reproduce._rounds_bed import BATCH, STEPS, WORKERS, scene_of, train
+from thinwire.api.reproduce.base import result_of
+from thinwire.api.reproduce.line import Line, Result, resting_on
 from thinwire.methods import SSGD, Paper
 from thinwire.methods.diloco import DiLoCo
 from thinwire.methods.sparseloco import SparseLoCo
 from thinwire.planner.simulate import simulate, trace
-from thinwire.reproduce._rounds_bed import BATCH, STEPS, WORKERS, scene_of, train
-from thinwire.reproduce.base import result_of
-from thinwire.reproduce.line import Line, Result, resting_on
 from thinwire.tasks import Text
 
 

@@ -9,6 +9,8 @@ from typing import ClassVar
 
 import numpy as np
 
+from thinwire.api.reproduce.base import result_of
+from thinwire.api.reproduce.line import Line, Result, resting_on
 from thinwire.methods import Paper
 from thinwire.placement import (
     SOLVERS,
@@ -20,8 +22,6 @@ from thinwire.placement import (
     compare,
     evaluate,
 )
-from thinwire.reproduce.base import result_of
-from thinwire.reproduce.line import Line, Result, resting_on
 from thinwire.seeds import seed_for
 
 _SHOWN = {

@@ -12,14 +12,14 @@ from typing import ClassVar
 import numpy as np
 import torch
 
+from thinwire.api.reproduce._method_bed import digits_note, learns_like_dense
+from thinwire.api.reproduce.base import result_of
+from thinwire.api.reproduce.line import Line, Result, resting_on
 from thinwire.cluster import load_cluster
 from thinwire.gossip.mixing import mix
 from thinwire.gossip.peers import Coordinator, Pairs, Rule, connected
 from thinwire.gossip.steps import random_mask
 from thinwire.methods import SAPS, Paper
-from thinwire.reproduce._method_bed import digits_note, learns_like_dense
-from thinwire.reproduce.base import result_of
-from thinwire.reproduce.line import Line, Result, resting_on
 from thinwire.seeds import generator_for, seed_for
 from thinwire.wire.packet import header_nbytes
 from thinwire.wire.virtual import World

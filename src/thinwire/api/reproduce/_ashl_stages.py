@@ -14,9 +14,9 @@ from typing import Any, NamedTuple, TypeAlias
 import torch
 from torch import nn
 
+from thinwire.api.reproduce._uneven_bed import BATCH, Mix, fine_share, train
+from thinwire.api.reproduce.line import Line
 from thinwire.methods import ADSP, ASHL, SSGD, Alone, Auto, Method, SparseLoCo
-from thinwire.reproduce._uneven_bed import BATCH, Mix, fine_share, train
-from thinwire.reproduce.line import Line
 from thinwire.run.settings import TrainSettings
 from thinwire.tasks import Task
 from thinwire.tasks.classification import accuracy_and_loss

@@ -8,14 +8,14 @@ from typing import ClassVar
 
 import torch
 
+from thinwire.api.reproduce._method_bed import BATCH, train_digits
+from thinwire.api.reproduce.base import result_of
+from thinwire.api.reproduce.bench import Network, sparse_of_size
+from thinwire.api.reproduce.line import Line, Result, resting_on
 from thinwire.collectives import Sparse, all_gather_sparse, gtopk_all_reduce, sum_sparse
 from thinwire.collectives.oktopk import agree_regions, oktopk_all_reduce
 from thinwire.collectives.sparse import index_dtype
 from thinwire.methods import OkTopk, Paper
-from thinwire.reproduce._method_bed import BATCH, train_digits
-from thinwire.reproduce.base import result_of
-from thinwire.reproduce.bench import Network, sparse_of_size
-from thinwire.reproduce.line import Line, Result, resting_on
 from thinwire.seeds import generator_for
 from thinwire.tasks import Digits
 from thinwire.wire.base import Comm

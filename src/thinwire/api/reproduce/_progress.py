@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from rich.console import Console
 from rich.text import Text
 
+from thinwire.api.reproduce.line import Line, watchers
 from thinwire.report.screen import Screen
-from thinwire.reproduce.line import Line, watchers
 
 _INTERVAL = 10.0
 """Seconds between the lines in a pipe."""

@@ -18,14 +18,14 @@ from dataclasses import dataclass, replace
 from typing import ClassVar, TypeAlias
 
 from thinwire._base.passes import packed_size
+from thinwire.api.reproduce._method_bed import digits_note, learns_like_dense
+from thinwire.api.reproduce.base import result_of
+from thinwire.api.reproduce.bench import Network, dense_of_size, sparse_of_size
+from thinwire.api.reproduce.line import Kind, Line, Result, resting_on
 from thinwire.collectives import all_gather_sparse, all_reduce, gtopk_all_reduce
 from thinwire.methods import GTopK, Method, Paper, TopK
 from thinwire.methods.alone import Alone
 from thinwire.methods.ssgd import SSGD
-from thinwire.reproduce._method_bed import digits_note, learns_like_dense
-from thinwire.reproduce.base import result_of
-from thinwire.reproduce.bench import Network, dense_of_size, sparse_of_size
-from thinwire.reproduce.line import Kind, Line, Result, resting_on
 from thinwire.run.experiment import Job, run_virtual
 from thinwire.run.settings import TrainSettings, WireSettings
 from thinwire.tasks.timing import Timing

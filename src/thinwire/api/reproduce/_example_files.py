@@ -105,12 +105,18 @@ def _write_boxed(folder: Path) -> None:
 _EXAMPLES: dict[str, tuple[str, Callable[[Path], None]]] = {
     "train.py": (
         "a DDP script that trains a small GPT",
-        partial(_copy, "reproduce/_examples/train.py"),
+        partial(_copy, "api/reproduce/_examples/train.py"),
     ),
     "text.txt": ("its text, from Shakespeare's plays", _write_text),
-    "coded.py": ("a training with a coded layer", partial(_copy, "reproduce/_examples/coded.py")),
-    "equal.toml": ("a cluster of equal hosts", partial(_copy, "reproduce/_examples/equal.toml")),
-    "mine.py": ("a model to time and plan", partial(_copy, "reproduce/_examples/mine.py")),
+    "coded.py": (
+        "a training with a coded layer",
+        partial(_copy, "api/reproduce/_examples/coded.py"),
+    ),
+    "equal.toml": (
+        "a cluster of equal hosts",
+        partial(_copy, "api/reproduce/_examples/equal.toml"),
+    ),
+    "mine.py": ("a model to time and plan", partial(_copy, "api/reproduce/_examples/mine.py")),
     "mine.toml": ("a scenario of cameras", partial(_copy, "placement/scenarios/cameras.toml")),
     "sweep.csv": ("ResNet-50 on a V100, as the authors of Zeus measured it", _write_sweep),
     "photos": ("a folder of handwritten digits, by Alpaydin and Kaynak", _write_photos),

@@ -10,14 +10,14 @@ import statistics
 from collections.abc import Iterator
 from functools import cache
 
+from thinwire.api.reproduce._uneven_bed import Trained, train
+from thinwire.api.reproduce.bench import Network
+from thinwire.api.reproduce.line import Line
 from thinwire.cluster import Cluster
 from thinwire.methods import SSGD, Method
 from thinwire.models import published_table
 from thinwire.planner.simulate import Scene, simulate
 from thinwire.planner.timed import load_of_table, paces_of
-from thinwire.reproduce._uneven_bed import Trained, train
-from thinwire.reproduce.bench import Network
-from thinwire.reproduce.line import Line
 from thinwire.run.settings import TrainSettings
 from thinwire.tasks import Digits
 

@@ -10,8 +10,8 @@ from typing import Any
 import torch
 from torch import nn
 
+from thinwire.api.reproduce.bench import Network
 from thinwire.coded import CodedLinear, CodedSGD, Master, Pauses, Update, make_code, serve_coded
-from thinwire.reproduce.bench import Network
 from thinwire.seeds import generator_for, seed_for
 from thinwire.tasks import Digits, Task
 from thinwire.wire import FaultPlan

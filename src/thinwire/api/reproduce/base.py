@@ -7,9 +7,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import ClassVar, Protocol
 
+from thinwire.api.reproduce.line import Line, Result
 from thinwire.errors import InputError
 from thinwire.methods import Paper
-from thinwire.reproduce.line import Line, Result
 
 
 class Reproduction(Protocol):

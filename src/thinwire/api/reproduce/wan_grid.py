@@ -12,11 +12,11 @@ from typing import ClassVar
 
 import msgspec
 
+from thinwire.api.reproduce._rounds_bed import scene_of
+from thinwire.api.reproduce.base import result_of
+from thinwire.api.reproduce.line import Line, Result, resting_on
 from thinwire.methods import Paper
 from thinwire.planner.simulate import simulate
-from thinwire.reproduce._rounds_bed import scene_of
-from thinwire.reproduce.base import result_of
-from thinwire.reproduce.line import Line, Result, resting_on
 
 _PARAMETERS = 30_846_720
 _RING_BYTES = 2 * 3 / 4 * 4 * _PARAMETERS
@@ -60,7 +60,9 @@ class WanGrid:
     def run(self) -> Result:
         """See `Reproduction`."""
         text = (
-            resources.files("thinwire.reproduce").joinpath("four_l40s_grid.csv").read_text("utf-8")
+            resources.files("thinwire.api.reproduce")
+            .joinpath("four_l40s_grid.csv")
+            .read_text("utf-8")
         )
         cells = msgspec.convert(list(csv.DictReader(text.splitlines())), list[_Cell], strict=False)
         given = {c.link_mbit_s: c for c in cells if (c.method, c.every) == ("diloco", 1)}

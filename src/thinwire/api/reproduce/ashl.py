@@ -10,16 +10,16 @@ from functools import partial
 from pathlib import Path
 from typing import ClassVar, cast
 
+from thinwire.api.reproduce import _ashl_stages as stages
+from thinwire.api.reproduce._uneven_bed import BATCH, Mix, Trained, fashion, fine_share, train
+from thinwire.api.reproduce.base import result_of
+from thinwire.api.reproduce.line import Line, Result, resting_on
 from thinwire.errors import InputError
 from thinwire.methods import (
     ADSP,
     ASHL,
     Paper,
 )
-from thinwire.reproduce import _ashl_stages as stages
-from thinwire.reproduce._uneven_bed import BATCH, Mix, Trained, fashion, fine_share, train
-from thinwire.reproduce.base import result_of
-from thinwire.reproduce.line import Line, Result, resting_on
 from thinwire.run.settings import TrainSettings
 from thinwire.tasks import Task
 from thinwire.tasks.data import CIFAR10

@@ -9,11 +9,17 @@ from typing import ClassVar
 
 import torch
 
+from thinwire.api.reproduce._sazd_bed import decode_error, iteration
+from thinwire.api.reproduce._sazd_public import (
+    DRAWN,
+    HIDDEN,
+    INPUTS,
+    product_errors,
+    trained_accuracy,
+)
+from thinwire.api.reproduce.base import result_of
+from thinwire.api.reproduce.line import Line, Result, resting_on
 from thinwire.methods import Paper
-from thinwire.reproduce._sazd_bed import decode_error, iteration
-from thinwire.reproduce._sazd_public import DRAWN, HIDDEN, INPUTS, product_errors, trained_accuracy
-from thinwire.reproduce.base import result_of
-from thinwire.reproduce.line import Line, Result, resting_on
 
 _N, _K = 13, 10
 _STEPS = 1000

@@ -21,13 +21,13 @@ from functools import cache
 from itertools import combinations, pairwise
 from typing import ClassVar, TypeAlias
 
+from thinwire.api.reproduce._fitting import bisect, error_lines, median_line, percent_off
+from thinwire.api.reproduce._method_bed import step_time, train_digits
+from thinwire.api.reproduce.base import result_of
+from thinwire.api.reproduce.bench import Network
+from thinwire.api.reproduce.line import Kind, Line, Result, resting_on
 from thinwire.methods import SSGD, WFBP, ByteScheduler, Method, Paper, ParameterServer
 from thinwire.models import published_table
-from thinwire.reproduce._fitting import bisect, error_lines, median_line, percent_off
-from thinwire.reproduce._method_bed import step_time, train_digits
-from thinwire.reproduce.base import result_of
-from thinwire.reproduce.bench import Network
-from thinwire.reproduce.line import Kind, Line, Result, resting_on
 from thinwire.schedule import (
     BYTEPS_PARTITION,
     Cost,
