@@ -29,7 +29,7 @@ PYTEST := $(TEST_ENV) $(BIN)/python -m pytest
 SHARED := -n auto --maxprocesses 8 --dist worksteal
 # Frameworks take seconds to import, and their callbacks have no doctests.
 # Two scripts that store old runs import their neighbours by an old release's PYTHONPATH.
-DOCTESTS := --doctest-modules --ignore src/thinwire/integrations --ignore src/thinwire/serve/trainer.py \
+DOCTESTS := --doctest-modules --ignore src/thinwire/integrations --ignore src/thinwire/run/serve/trainer.py \
 	--ignore tests/stored/image_runs.py --ignore tests/stored/hook_defaults.py
 # tests/first_tier.txt says which slow tests are not in the second tier.
 SUITE := $(PYTEST) $(SHARED) -r fEs $(DOCTESTS) tests src

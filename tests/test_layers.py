@@ -236,7 +236,7 @@ def test_the_launchers_of_share_can_be_read_without_the_server():
         f"{path.relative_to(ROOT)}:{line}: imports {name}"
         for path in [*paths, ROOT / "cli/_sharing.py", ROOT / "api/demo.py"]
         for line, name in imports(path.read_text(), path)
-        if f"{name}.".startswith("thinwire.serve.")
+        if f"{name}.".startswith("thinwire.run.serve.")
     ]
     assert wrong == []
 
@@ -278,11 +278,11 @@ def test_other_packages_import_only_the_listed_private_modules():
         ("import thinwire.run._tasks.real", ["run._tasks.real"]),
         ("from thinwire.methods.base import Method", []),
         ("from thinwire._base.flat import Flat", []),
-        ("from thinwire.serve._own import x", []),
+        ("from thinwire.run.serve._own import x", []),
     ],
 )
 def test_a_private_import_is_found_however_it_is_written(text: str, modules: list[str]):
-    assert private_modules(ROOT / "serve/job.py", text) == modules
+    assert private_modules(ROOT / "run/serve/job.py", text) == modules
 
 
 def test_other_packages_use_the_declared_interface_of_the_loop():

@@ -15,9 +15,9 @@ from typing import Any
 import torch
 
 from thinwire._base.allocator import keep_freed_memory
-from thinwire.serve.client import Client, ClientSettings
-from thinwire.serve.job import Setup
-from thinwire.serve.server import ElasticServer, ServerSettings
+from thinwire.run.serve.client import Client, ClientSettings
+from thinwire.run.serve.job import Setup
+from thinwire.run.serve.server import ElasticServer, ServerSettings
 from thinwire.wire._invitations.address import Address
 from thinwire.wire.keys import Keys
 

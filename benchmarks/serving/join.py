@@ -38,8 +38,8 @@ from serving.serve_speed import count, rates
 from thinwire._base.flat import digest
 from thinwire._base.forks import load_compiler
 from thinwire.cli.main import main as thinwire
-from thinwire.serve import rounds
-from thinwire.serve.link import Link
+from thinwire.run.serve import rounds
+from thinwire.run.serve.link import Link
 from thinwire.tasks.text import Text
 from thinwire.wire._invitations.address import DEFAULT_PORT
 from thinwire.wire.keys import new_keys

@@ -34,8 +34,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from serving._serve_lab import FORK, Lab, work
 from thinwire.report import read_record
-from thinwire.serve.center import ShardCenter
-from thinwire.serve.job import Setup, describe
+from thinwire.run.serve.center import ShardCenter
+from thinwire.run.serve.job import Setup, describe
 from thinwire.tasks.digits import Digits
 from thinwire.wire._invitations.address import Address
 

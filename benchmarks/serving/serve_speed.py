@@ -31,10 +31,10 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from common._spread import spread
 from serving._serve_lab import FORK, KEYS, Lab, silent
 from thinwire._base.forks import load_compiler
-from thinwire.serve.client import ClientSettings
-from thinwire.serve.job import Setup, describe
-from thinwire.serve.link import Dialer, Link
-from thinwire.serve.protocol import Commit, Join
+from thinwire.run.serve.client import ClientSettings
+from thinwire.run.serve.job import Setup, describe
+from thinwire.run.serve.link import Dialer, Link
+from thinwire.run.serve.protocol import Commit, Join
 from thinwire.testing.toys import Moons
 
 NUMEL, WORKERS = 6_000_000, 8

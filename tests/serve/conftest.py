@@ -17,13 +17,13 @@ from typing import Any
 import pytest
 import torch
 
-from thinwire.serve import link, shard
-from thinwire.serve.client import Client, ClientSettings
-from thinwire.serve.connection import Connection
-from thinwire.serve.handshake import dial
-from thinwire.serve.job import Setup, describe
-from thinwire.serve.protocol import Commit, Join, Welcome
-from thinwire.serve.server import ElasticServer, ServerSettings
+from thinwire.run.serve import link, shard
+from thinwire.run.serve.client import Client, ClientSettings
+from thinwire.run.serve.connection import Connection
+from thinwire.run.serve.handshake import dial
+from thinwire.run.serve.job import Setup, describe
+from thinwire.run.serve.protocol import Commit, Join, Welcome
+from thinwire.run.serve.server import ElasticServer, ServerSettings
 from thinwire.testing.toys import Moons
 from thinwire.wire._invitations.address import Address
 from thinwire.wire.keys import Keys

@@ -16,13 +16,13 @@ from msgspec.structs import replace
 from rich.console import Console
 
 from thinwire.errors import InputError
-from thinwire.serve import connection, handshake, log, shard
-from thinwire.serve.connection import Connection, encode
-from thinwire.serve.handshake import dial
-from thinwire.serve.job import describe, trusted
-from thinwire.serve.page import LivePage
-from thinwire.serve.protocol import Challenge, Commit, Proof, RefusedError, State
-from thinwire.serve.status import terminal_view
+from thinwire.run.serve import connection, handshake, log, shard
+from thinwire.run.serve.connection import Connection, encode
+from thinwire.run.serve.handshake import dial
+from thinwire.run.serve.job import describe, trusted
+from thinwire.run.serve.page import LivePage
+from thinwire.run.serve.protocol import Challenge, Commit, Proof, RefusedError, State
+from thinwire.run.serve.status import terminal_view
 from thinwire.wire._invitations import listener
 from thinwire.wire._invitations.address import Address
 from thinwire.wire.keys import Keys, new_keys, read_keys

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from thinwire.errors import InputError
-from thinwire.serve.cards import show_one_card
+from thinwire.run.serve.cards import show_one_card
 
 
 @pytest.fixture(autouse=True)

@@ -6,7 +6,7 @@ import pytest
 import typer
 
 from thinwire.cli.main import app
-from thinwire.serve.launch import _without_secrets
+from thinwire.run.serve.launch import _without_secrets
 
 
 @pytest.mark.parametrize(

@@ -10,9 +10,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from thinwire.serve import connection
-from thinwire.serve.connection import Connection, encode
-from thinwire.serve.protocol import Commit, Join, Proof, ProtocolError, Refusal, RefusedError
+from thinwire.run.serve import connection
+from thinwire.run.serve.connection import Connection, encode
+from thinwire.run.serve.protocol import Commit, Join, Proof, ProtocolError, Refusal, RefusedError
 
 
 class Scripted:

@@ -13,9 +13,9 @@ from torch.optim.lr_scheduler import ConstantLR, LambdaLR, OneCycleLR, Sequentia
 from thinwire._base.flat import Flat
 from thinwire._base.patching import patch
 from thinwire._base.torch_internals import CLIP
-from thinwire.serve import facts
-from thinwire.serve.agreement import Agreement
-from thinwire.serve.protocol import Join, ProtocolError
+from thinwire.run.serve import facts
+from thinwire.run.serve.agreement import Agreement
+from thinwire.run.serve.protocol import Join, ProtocolError
 
 
 def described(kind=AdamW, second=None, schedule=None, layer=None, swap=False, **settings):

@@ -7,8 +7,8 @@ import torch
 from torch import nn
 
 from thinwire.errors import InputError
-from thinwire.serve import frozen
-from thinwire.serve.link import Dialer
+from thinwire.run.serve import frozen
+from thinwire.run.serve.link import Dialer
 from thinwire.testing.toys import Moons
 
 

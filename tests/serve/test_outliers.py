@@ -10,8 +10,8 @@ import pytest
 import torch
 
 from thinwire.errors import NonFiniteError
-from thinwire.serve.outliers import MAX_DROPS, Update, UsualSize, gradient_norm, norm
-from thinwire.serve.protocol import Commit
+from thinwire.run.serve.outliers import MAX_DROPS, Update, UsualSize, gradient_norm, norm
+from thinwire.run.serve.protocol import Commit
 from thinwire.testing.toys import Moons
 
 METHODS = ["asgd", "ssp", "dcasgd", "backup", "easgd:every=2", "adsp", "ashl", "diloco:every=4"]

@@ -8,11 +8,11 @@ import pytest
 import torch
 
 from thinwire.errors import DeadlineError, InputError, NonFiniteError, ThinwireError
-from thinwire.serve import server as server_module
-from thinwire.serve import shard
-from thinwire.serve.connection import Connection
-from thinwire.serve.link import Dialer
-from thinwire.serve.protocol import Commit, State
+from thinwire.run.serve import server as server_module
+from thinwire.run.serve import shard
+from thinwire.run.serve.connection import Connection
+from thinwire.run.serve.link import Dialer
+from thinwire.run.serve.protocol import Commit, State
 from thinwire.testing.toys import Moons
 
 

@@ -9,8 +9,8 @@ from thinwire._base.flat import Flat
 from thinwire.cluster import load_cluster
 from thinwire.methods import DiLoCo
 from thinwire.run.experiment import Job, run_virtual
+from thinwire.run.serve.protocol import Commit, pack_numbers, unpack_numbers
 from thinwire.run.settings import TrainSettings
-from thinwire.serve.protocol import Commit, pack_numbers, unpack_numbers
 from thinwire.testing.toys import Moons
 from thinwire.worker import Batch, Replica
 

@@ -60,7 +60,7 @@ def hosts(address: str, example: str) -> None:
         process.start()
         return process
 
-    importlib.import_module("thinwire.serve.launch")
+    importlib.import_module("thinwire.run.serve.launch")
     hf.AutoTokenizer.from_pretrained("base")
     gc.freeze()
     equal = "-s method.every=5 -s method.pace=equal --wait-for 2"

@@ -19,10 +19,10 @@ from thinwire.methods.changes import Changes, ChangesRule
 from thinwire.methods.serving import Served
 from thinwire.report import read_record, render
 from thinwire.run.experiment import Job, run_virtual
+from thinwire.run.serve.connection import Connection
+from thinwire.run.serve.job import describe
+from thinwire.run.serve.protocol import Commit, State
 from thinwire.run.settings import MethodSpec, TrainSettings
-from thinwire.serve.connection import Connection
-from thinwire.serve.job import describe
-from thinwire.serve.protocol import Commit, State
 from thinwire.testing.toys import Moons
 
 SERVED = [name for name, method in METHODS.items() if issubclass(method, Served)]

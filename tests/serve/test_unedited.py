@@ -105,7 +105,7 @@ def hosts(address: str) -> None:
     )
     inner.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
     hf.PreTrainedTokenizerFast(tokenizer_object=inner, eos_token=".").save_pretrained("gpt")
-    for name in ("thinwire.serve.launch", "trl.trainer.sft_trainer"):
+    for name in ("thinwire.run.serve.launch", "trl.trainer.sft_trainer"):
         importlib.import_module(name)
     hf.AutoTokenizer.from_pretrained("gpt")
     gc.freeze()

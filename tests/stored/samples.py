@@ -30,10 +30,10 @@ from thinwire.checkpoints import Store
 from thinwire.cli.main import app
 from thinwire.report import read_record
 from thinwire.run._tasks.real import Running, run_here
+from thinwire.run.serve.client import Client, ClientSettings
+from thinwire.run.serve.job import Setup, describe
+from thinwire.run.serve.server import ElasticServer, ServerSettings
 from thinwire.run.settings import MethodSpec
-from thinwire.serve.client import Client, ClientSettings
-from thinwire.serve.job import Setup, describe
-from thinwire.serve.server import ElasticServer, ServerSettings
 from thinwire.testing.processes import run_processes
 from thinwire.testing.toys import DropoutMoons
 from thinwire.wire._invitations.address import Address

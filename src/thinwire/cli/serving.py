@@ -223,9 +223,9 @@ def serve(
     _check_script(context, script)
     addresses = () if shards is None else parse_addresses(shards)
     shown = None if page == "off" else Address.parse(page, default_port=0)
-    from thinwire.serve import launch
-    from thinwire.serve.job import describe
-    from thinwire.serve.server import ServerSettings
+    from thinwire.run.serve import launch
+    from thinwire.run.serve.job import describe
+    from thinwire.run.serve.server import ServerSettings
 
     default = launch.default_listen(addresses, shard)
     settings = ServerSettings(
@@ -435,8 +435,8 @@ def join(
 
         script = fetch_served(invitation, name, yes, patience)
     _check_script(context, script)
-    from thinwire.serve import launch
-    from thinwire.serve.client import ClientSettings
+    from thinwire.run.serve import launch
+    from thinwire.run.serve.client import ClientSettings
 
     settings = ClientSettings(
         addresses=addresses,

@@ -25,7 +25,7 @@ from thinwire.wire._invitations.invited import WrongHostError
 
 
 class Handout:
-    """The server's side; see `thinwire.serve.launch.Files`.
+    """The server's side; see `thinwire.run.serve.launch.Files`.
 
     Args:
         command: the script and its arguments.

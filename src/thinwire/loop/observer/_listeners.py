@@ -22,7 +22,7 @@ class Listener(Enum):
     RESCUE = "run/_rescue.py"  # saves the weights if it can't
     STOPPING = "run/_stopping.py"  # saves them when the run is stopped, unless the script does
     ONE_DISK = "run/_one_folder.py"  # lets each rank read what the others have written
-    SERVED = "serve/pacing.py"  # trains for a server
+    SERVED = "run/serve/pacing.py"  # trains for a server
     OPTIMIZERS = "hooks/_script.py"  # follows the script's optimizers, and resumes their state
     MUTING = "base/_wrappers.py"  # turns DDP's own exchange off
     BUCKETS = "hooks/_buckets.py"  # runs a method on DDP's buckets instead

@@ -14,9 +14,9 @@ from thinwire._base.patching import substitute
 from thinwire.errors import InputError
 from thinwire.integrations.transformers import _internals as internals
 from thinwire.loop.interface import end_loops, refresh_scaled_steps, unwrapped
-from thinwire.serve.facts import trainer_facts
-from thinwire.serve.pacing import Pacing, Training
-from thinwire.serve.protocol import ENDLESS
+from thinwire.run.serve.facts import trainer_facts
+from thinwire.run.serve.pacing import Pacing, Training
+from thinwire.run.serve.protocol import ENDLESS
 from thinwire.tasks.fingerprint import data_fingerprint
 
 

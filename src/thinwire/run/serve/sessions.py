@@ -6,12 +6,11 @@ import contextlib
 import socket
 import ssl
 
-from thinwire.runtime.frozen import listed
-from thinwire.serve.connection import Connection
-from thinwire.serve.frozen import FrozenStore
-from thinwire.serve.handshake import accept
-from thinwire.serve.log import RunLog
-from thinwire.serve.protocol import (
+from thinwire.run.serve.connection import Connection
+from thinwire.run.serve.frozen import FrozenStore
+from thinwire.run.serve.handshake import accept
+from thinwire.run.serve.log import RunLog
+from thinwire.run.serve.protocol import (
     DIVERGED,
     Collect,
     Commit,
@@ -27,7 +26,8 @@ from thinwire.serve.protocol import (
     State,
     printable,
 )
-from thinwire.serve.shard import Session, Shard
+from thinwire.run.serve.shard import Session, Shard
+from thinwire.runtime.frozen import listed
 from thinwire.wire._invitations.address import Address
 from thinwire.wire._invitations.invited import Inviter, Purpose
 from thinwire.wire._invitations.listener import Listener, hang_up

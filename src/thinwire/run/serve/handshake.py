@@ -12,8 +12,8 @@ import socket
 import ssl
 import time
 
-from thinwire.serve.connection import Connection
-from thinwire.serve.protocol import Challenge, Offer, Proof, ProtocolError, RefusedError
+from thinwire.run.serve.connection import Connection
+from thinwire.run.serve.protocol import Challenge, Offer, Proof, ProtocolError, RefusedError
 from thinwire.wire._address import is_loopback, numeric_address
 from thinwire.wire._encrypted import own_identity
 from thinwire.wire._invitations.address import Address

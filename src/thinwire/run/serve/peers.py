@@ -8,10 +8,10 @@ from collections.abc import Sequence
 import torch
 
 from thinwire.errors import InputError
-from thinwire.serve.handshake import dial
-from thinwire.serve.job import AbstractSetup
-from thinwire.serve.link import check_shard
-from thinwire.serve.protocol import Collect, Offer, ProtocolError, RefusedError, State
+from thinwire.run.serve.handshake import dial
+from thinwire.run.serve.job import AbstractSetup
+from thinwire.run.serve.link import check_shard
+from thinwire.run.serve.protocol import Collect, Offer, ProtocolError, RefusedError, State
 from thinwire.wire._invitations.address import Address
 from thinwire.wire.keys import Keys
 

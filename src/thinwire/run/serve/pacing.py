@@ -45,14 +45,14 @@ from thinwire.loop.interface import (
     steps_of,
     tell_epoch,
 )
+from thinwire.run.serve.client import Client, without_samples
+from thinwire.run.serve.facts import clipping_in_progress, group_facts, schedule_facts
+from thinwire.run.serve.link import RunOver
+from thinwire.run.serve.outliers import Outlier, Update, UsualSize, gradient_norm, norm
+from thinwire.run.serve.protocol import DIVERGED, ENDLESS, Draw, Poll
 from thinwire.runtime import Runner
 from thinwire.runtime.frozen import listed
 from thinwire.seeds import seed_for
-from thinwire.serve.client import Client, without_samples
-from thinwire.serve.facts import clipping_in_progress, group_facts, schedule_facts
-from thinwire.serve.link import RunOver
-from thinwire.serve.outliers import Outlier, Update, UsualSize, gradient_norm, norm
-from thinwire.serve.protocol import DIVERGED, ENDLESS, Draw, Poll
 from thinwire.tasks.fingerprint import data_fingerprint, sample_digest
 
 _TRIALS = 3  # two intervals, since a GradScaler may skip a step in one

@@ -16,8 +16,8 @@ from thinwire.methods import DiLoCo
 from thinwire.methods._fitting import RULES, Facts
 from thinwire.methods.serving import Center, Rule
 from thinwire.planner.rule import TOLERANCE, Advice, Option, Situation
-from thinwire.serve.protocol import ENDLESS
-from thinwire.serve.rounds import MEAN, Rounds, RoundsRule
+from thinwire.run.serve.protocol import ENDLESS
+from thinwire.run.serve.rounds import MEAN, Rounds, RoundsRule
 
 _OF_ROUNDS = ("every", "deadline", "stretch", "outer_lr", "outer_momentum", "lr_scale")
 """With one of these settings the user has chosen the rounds, and the rule isn't asked."""

@@ -12,7 +12,7 @@ import torch
 from thinwire.errors import InputError
 from thinwire.methods import ASGD, SSP
 from thinwire.planner.kinds import Kind, kind_of
-from thinwire.serve.job import NO_BUFFERS, AbstractSetup
+from thinwire.run.serve.job import NO_BUFFERS, AbstractSetup
 from thinwire.wire.base import Work
 
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from thinwire.serve.facts import differences, may_change
-from thinwire.serve.protocol import Join, ProtocolError, printable
+from thinwire.run.serve.facts import differences, may_change
+from thinwire.run.serve.protocol import Join, ProtocolError, printable
 
 
 class Agreement:

@@ -10,7 +10,7 @@ from rich.text import Text
 
 from thinwire.report.record import Eval
 from thinwire.report.table import Table
-from thinwire.serve.roster import Member
+from thinwire.run.serve.roster import Member
 from thinwire.units import format_size, format_time
 
 COLUMNS = ("worker", "state", "samples/s", "commits", "staleness", "loss", "sent")

@@ -26,15 +26,14 @@ from thinwire.methods.table import resolve_alias
 from thinwire.run._unedited._frameworks import when_imported
 from thinwire.run._unedited._imposed import add_trainer_callback
 from thinwire.run.program import Program
-from thinwire.run.settings import MethodSpec
-from thinwire.serve.facts import (
+from thinwire.run.serve.facts import (
     file_digest,
     model_facts,
     optimizer_facts,
     schedule_facts,
     short_digest,
 )
-from thinwire.serve.job import (
+from thinwire.run.serve.job import (
     AbstractSetup,
     changed_settings,
     sendable,
@@ -42,9 +41,10 @@ from thinwire.serve.job import (
     split_settings,
     trusted,
 )
-from thinwire.serve.pacing import Pacing, Training
-from thinwire.serve.protocol import ENDLESS, Job, Offer
-from thinwire.serve.rounds import Rounds
+from thinwire.run.serve.pacing import Pacing, Training
+from thinwire.run.serve.protocol import ENDLESS, Job, Offer
+from thinwire.run.serve.rounds import Rounds
+from thinwire.run.settings import MethodSpec
 from thinwire.tasks.fingerprint import VOCABULARY, data_fingerprint
 
 _OPTIONS = inspect.signature(tw.distribute).parameters
@@ -204,7 +204,7 @@ class ServedRole:
 
     def trainer_events(self, callback: Any, arguments: Mapping[str, Any]) -> Any:
         """See `Role`."""
-        from thinwire.serve.trainer import ServedCallback, check_version
+        from thinwire.run.serve.trainer import ServedCallback, check_version
 
         if self._serving:
             check_version()

@@ -24,13 +24,13 @@ import torch
 from thinwire.checkpoints._copy import copied
 from thinwire.errors import InputError, NonFiniteError
 from thinwire.methods.serving import Message, Replies
-from thinwire.serve.agreement import Agreement
-from thinwire.serve.center import ShardCenter
-from thinwire.serve.connection import Buffers
-from thinwire.serve.facts import short_digest
-from thinwire.serve.job import NO_BUFFERS, AbstractSetup
-from thinwire.serve.outliers import Outlier
-from thinwire.serve.protocol import (
+from thinwire.run.serve.agreement import Agreement
+from thinwire.run.serve.center import ShardCenter
+from thinwire.run.serve.connection import Buffers
+from thinwire.run.serve.facts import short_digest
+from thinwire.run.serve.job import NO_BUFFERS, AbstractSetup
+from thinwire.run.serve.outliers import Outlier
+from thinwire.run.serve.protocol import (
     DIVERGED,
     Commit,
     Draw,
@@ -41,8 +41,8 @@ from thinwire.serve.protocol import (
     pack_numbers,
     unpack_numbers,
 )
-from thinwire.serve.roster import Member, Roster
-from thinwire.serve.screening import Screening
+from thinwire.run.serve.roster import Member, Roster
+from thinwire.run.serve.screening import Screening
 from thinwire.wire.packet import Packet
 
 MAX_WORKERS = 256

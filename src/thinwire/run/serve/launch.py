@@ -32,17 +32,17 @@ from thinwire._base.system.sockets import FIREWALL_NOTE
 from thinwire.errors import InputError
 from thinwire.report.screen import redrawn
 from thinwire.run.program import Program
+from thinwire.run.serve.cards import show_one_card
+from thinwire.run.serve.client import Client, ClientSettings
+from thinwire.run.serve.job import AbstractSetup, Setup, served, trusted
+from thinwire.run.serve.pacing import Pacing
+from thinwire.run.serve.page import LivePage
+from thinwire.run.serve.protocol import ENDLESS, MAX_NAME, Job
+from thinwire.run.serve.rounds import Rounds
+from thinwire.run.serve.script import Script, run_script
+from thinwire.run.serve.server import ElasticServer, ServerSettings
+from thinwire.run.serve.status import terminal_view
 from thinwire.run.settings import MethodSpec
-from thinwire.serve.cards import show_one_card
-from thinwire.serve.client import Client, ClientSettings
-from thinwire.serve.job import AbstractSetup, Setup, served, trusted
-from thinwire.serve.pacing import Pacing
-from thinwire.serve.page import LivePage
-from thinwire.serve.protocol import ENDLESS, MAX_NAME, Job
-from thinwire.serve.rounds import Rounds
-from thinwire.serve.script import Script, run_script
-from thinwire.serve.server import ElasticServer, ServerSettings
-from thinwire.serve.status import terminal_view
 from thinwire.wire._invitations.address import DEFAULT_PORT, Address
 from thinwire.wire._invitations.invitation import Invitation, Kind
 from thinwire.wire._invitations.invited import Inviter

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire._base.system.files import open_descriptor, write_at
-from thinwire.serve.protocol import MAX_NAME, Commit, Join, ProtocolError, printable
+from thinwire.run.serve.protocol import MAX_NAME, Commit, Join, ProtocolError, printable
 
 MAX_MEMBERS = 65536
 """Worker processes over a whole run."""

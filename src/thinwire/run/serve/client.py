@@ -16,11 +16,8 @@ import torch
 
 from thinwire.errors import InputError, NonFiniteError
 from thinwire.methods.serving import Message
-from thinwire.runtime import Runner
-from thinwire.runtime.frozen import listed
-from thinwire.seeds import seed_for
-from thinwire.serve.facts import differences
-from thinwire.serve.frozen import (
+from thinwire.run.serve.facts import differences
+from thinwire.run.serve.frozen import (
     MAX_SENT,
     MAX_TABLE,
     Table,
@@ -29,9 +26,9 @@ from thinwire.serve.frozen import (
     shape_difference,
     why_not_sent,
 )
-from thinwire.serve.job import NO_BUFFERS, AbstractSetup, Setup, trusted
-from thinwire.serve.link import Dialer, Link, RunOver
-from thinwire.serve.protocol import (
+from thinwire.run.serve.job import NO_BUFFERS, AbstractSetup, Setup, trusted
+from thinwire.run.serve.link import Dialer, Link, RunOver
+from thinwire.run.serve.protocol import (
     DIVERGED,
     MAX_NAME,
     Commit,
@@ -41,7 +38,10 @@ from thinwire.serve.protocol import (
     printable,
     unpack_numbers,
 )
-from thinwire.serve.rounds import Rounds
+from thinwire.run.serve.rounds import Rounds
+from thinwire.runtime import Runner
+from thinwire.runtime.frozen import listed
+from thinwire.seeds import seed_for
 from thinwire.tasks.fingerprint import VOCABULARY
 from thinwire.units import format_size
 from thinwire.wire._invitations.address import Address

@@ -21,12 +21,12 @@ from thinwire.methods import METHODS, load_method
 from thinwire.methods.serving import Served
 from thinwire.methods.table import convert_settings
 from thinwire.run._tasks.recipes import recipes_for
+from thinwire.run.serve.auto import AutoRounds
+from thinwire.run.serve.facts import short_digest
+from thinwire.run.serve.frozen import Table, frozen_tensors, other_values, tabulate
+from thinwire.run.serve.protocol import Fingerprint, Job, printable
+from thinwire.run.serve.rounds import ROUNDS, Rounds
 from thinwire.run.settings import MethodSpec, TrainSettings, assign
-from thinwire.serve.auto import AutoRounds
-from thinwire.serve.facts import short_digest
-from thinwire.serve.frozen import Table, frozen_tensors, other_values, tabulate
-from thinwire.serve.protocol import Fingerprint, Job, printable
-from thinwire.serve.rounds import ROUNDS, Rounds
 from thinwire.tasks.fingerprint import data_fingerprint
 from thinwire.tasks.table import TASKS, load_task
 from thinwire.wire.base import Comm, Work

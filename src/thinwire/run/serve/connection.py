@@ -32,7 +32,7 @@ import torch
 
 from thinwire._base.system.sockets import receive_interruptibly
 from thinwire.errors import InputError
-from thinwire.serve.protocol import AnyMessage, ProtocolError, Refusal, RefusedError, printable
+from thinwire.run.serve.protocol import AnyMessage, ProtocolError, Refusal, RefusedError, printable
 from thinwire.wire.packet import Packet, header_nbytes
 
 M = TypeVar("M", bound=AnyMessage)

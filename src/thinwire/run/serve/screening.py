@@ -9,11 +9,11 @@ from typing import Any, TypeAlias
 import torch
 
 from thinwire.methods import ADSP, EASGD
-from thinwire.serve.center import ShardCenter
-from thinwire.serve.job import AbstractSetup
-from thinwire.serve.outliers import Outlier, Update, UsualSize, norm
-from thinwire.serve.protocol import NOT_FINITE, Commit, ProtocolError
-from thinwire.serve.rounds import Rounds
+from thinwire.run.serve.center import ShardCenter
+from thinwire.run.serve.job import AbstractSetup
+from thinwire.run.serve.outliers import Outlier, Update, UsualSize, norm
+from thinwire.run.serve.protocol import NOT_FINITE, Commit, ProtocolError
+from thinwire.run.serve.rounds import Rounds
 
 Measured: TypeAlias = tuple[Update, Update]
 """What a commit does to the parameters, and to the buffers."""

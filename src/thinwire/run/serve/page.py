@@ -15,7 +15,7 @@ from thinwire.report.charts import Axis, chart_pair
 from thinwire.report.curves import Curve
 from thinwire.report.pages import fill
 from thinwire.report.table import Table
-from thinwire.serve.status import COLUMNS, Status
+from thinwire.run.serve.status import COLUMNS, Status
 from thinwire.units import format_time
 from thinwire.wire._invitations.address import Address
 from thinwire.wire._invitations.listener import Listener

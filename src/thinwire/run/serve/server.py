@@ -27,17 +27,17 @@ from thinwire._base.system.files import replace
 from thinwire.checkpoints._files import is_intact, read_file, write_file
 from thinwire.errors import InputError, NonFiniteError, ThinwireError
 from thinwire.run.experiment import MAX_STEP_LINES
+from thinwire.run.serve.center import ShardCenter
+from thinwire.run.serve.facts import differences, may_change
+from thinwire.run.serve.frozen import FrozenStore, check_resumed
+from thinwire.run.serve.job import AbstractSetup
+from thinwire.run.serve.log import RunLog
+from thinwire.run.serve.peers import Peers
+from thinwire.run.serve.protocol import ENDLESS, Offer
+from thinwire.run.serve.sessions import Sessions
+from thinwire.run.serve.shard import MAX_WORKERS, Shard
+from thinwire.run.serve.status import Status
 from thinwire.runtime.frozen import listed
-from thinwire.serve.center import ShardCenter
-from thinwire.serve.facts import differences, may_change
-from thinwire.serve.frozen import FrozenStore, check_resumed
-from thinwire.serve.job import AbstractSetup
-from thinwire.serve.log import RunLog
-from thinwire.serve.peers import Peers
-from thinwire.serve.protocol import ENDLESS, Offer
-from thinwire.serve.sessions import Sessions
-from thinwire.serve.shard import MAX_WORKERS, Shard
-from thinwire.serve.status import Status
 from thinwire.wire._invitations.address import Address
 from thinwire.wire._invitations.invited import Inviter
 from thinwire.wire._invitations.listener import Listener

@@ -14,9 +14,9 @@ from thinwire.report.reader import read_record
 from thinwire.report.record import Eval, Line, Run
 from thinwire.report.recorder import Recorder, TrainingRecorder
 from thinwire.report.writer import RunWriter, Totals
+from thinwire.run.serve.job import AbstractSetup
+from thinwire.run.serve.status import Status
 from thinwire.run.settings import MethodSpec
-from thinwire.serve.job import AbstractSetup
-from thinwire.serve.status import Status
 
 MAX_REFUSALS = 60
 """Lines a minute about connections that never joined."""

@@ -14,10 +14,10 @@ import torch
 from msgspec.structs import replace
 
 from thinwire.errors import DeadlineError, InputError, NonFiniteError, ThinwireError
-from thinwire.serve.connection import Buffers, Connection
-from thinwire.serve.facts import differences
-from thinwire.serve.handshake import dial
-from thinwire.serve.protocol import (
+from thinwire.run.serve.connection import Buffers, Connection
+from thinwire.run.serve.facts import differences
+from thinwire.run.serve.handshake import dial
+from thinwire.run.serve.protocol import (
     Commit,
     Draw,
     Fetch,
