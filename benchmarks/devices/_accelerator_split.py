@@ -44,7 +44,7 @@ def errors_of(
     """On one rank, by case: its gradients' distance from the whole model's, over their norm."""
     from transformers import AutoModelForCausalLM
 
-    from thinwire.split import split_pretrained
+    from thinwire.run.split import split_pretrained
 
     @functools.cache
     def of_whole(half: torch.dtype | None) -> dict[str, Any]:
@@ -61,8 +61,8 @@ def errors_of(
 
 
 def rank_program(rank: int, size: int, folder: str) -> dict[str, float]:
-    from thinwire.split._cards import own_device
-    from thinwire.split._ranks import leave, own_channel
+    from thinwire.run.split._cards import own_device
+    from thinwire.run.split._ranks import leave, own_channel
 
     os.environ["LOCAL_RANK"] = str(rank)
     found = errors_of(folder, own_device(own_channel(600, None), None))

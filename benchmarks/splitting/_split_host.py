@@ -20,7 +20,7 @@ import transformers
 from transformers import Trainer
 
 import thinwire as tw
-from thinwire.split import split_pretrained
+from thinwire.run.split import split_pretrained
 from thinwire.wire.virtual.remote import session
 
 MARK = "RESULT "

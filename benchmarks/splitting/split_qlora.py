@@ -21,7 +21,7 @@ import torch
 import transformers
 
 from thinwire._base.system.memory import process_memory
-from thinwire.split import split_pretrained
+from thinwire.run.split import split_pretrained
 from thinwire.testing.processes import run_processes
 
 ACCUMULATE = 3

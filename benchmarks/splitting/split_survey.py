@@ -33,12 +33,12 @@ from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_N
 from thinwire._base.observing import one_line
 from thinwire._base.system.memory import process_memory
 from thinwire.errors import InputError
-from thinwire.split._costs import Shapes, Usage
-from thinwire.split._layout import layout_of
-from thinwire.split._loading import class_and_config, load_stage
-from thinwire.split._miniature import batch_of, miniature_of
-from thinwire.split._model import split_class
-from thinwire.split._proof import prove, split_pass
+from thinwire.run.split._costs import Shapes, Usage
+from thinwire.run.split._layout import layout_of
+from thinwire.run.split._loading import class_and_config, load_stage
+from thinwire.run.split._miniature import batch_of, miniature_of
+from thinwire.run.split._model import split_class
+from thinwire.run.split._proof import prove, split_pass
 
 COMPLETED = {
     "deepseek_v2": {"num_experts_per_tok": 6},

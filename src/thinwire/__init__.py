@@ -56,7 +56,7 @@ if TYPE_CHECKING:
         weigh,
     )
     from thinwire.methods import Method, Paper, Traits
-    from thinwire.split import split_pretrained
+    from thinwire.run.split import split_pretrained
     from thinwire.tasks import Task
     from thinwire.wire import ANY, Comm, Packet, Work
     from thinwire.worker import Server, Worker
@@ -138,7 +138,7 @@ _HOMES = {
     "shard": "thinwire.loop",
     "simulate": "thinwire.api",
     "size": "thinwire.loop",
-    "split_pretrained": "thinwire.split",
+    "split_pretrained": "thinwire.run.split",
     "state_dict": "thinwire.loop",
     "stats": "thinwire.loop",
     "total": "thinwire.loop",

@@ -117,7 +117,7 @@ def each_case(cases, *args):
     since the other ranks may be waiting for this one."""
     import transformers
 
-    from thinwire.split.unedited import end_splits
+    from thinwire.run.split.unedited import end_splits
 
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()
@@ -168,7 +168,7 @@ def run_groups(groups, root, families=(), imports=()):
 
 def _fork_groups(rank, size, programs, root, families, imports):
     torch.set_num_threads(1)  # OpenMP's threads don't survive a fork
-    for name in ("thinwire.split._starting", "thinwire.split._trainer", *imports):
+    for name in ("thinwire.run.split._starting", "thinwire.run.split._trainer", *imports):
         importlib.import_module(name)
     for family in families:
         save_family(family, root / family)

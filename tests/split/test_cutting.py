@@ -16,13 +16,13 @@ from thinwire.planner.pipeline import Hop, Machine
 transformers = pytest.importorskip("transformers")
 pytestmark = pytest.mark.slow
 
-from thinwire.split._cards import assign_cards  # noqa: E402
-from thinwire.split._costs import Shapes, Usage  # noqa: E402
-from thinwire.split._cutting import Cutting  # noqa: E402
-from thinwire.split._hollow import layout_without_weights  # noqa: E402
-from thinwire.split._layout import layout_of  # noqa: E402
-from thinwire.split._miniature import miniature_of  # noqa: E402
-from thinwire.split._proof import prove  # noqa: E402
+from thinwire.run.split._cards import assign_cards  # noqa: E402
+from thinwire.run.split._costs import Shapes, Usage  # noqa: E402
+from thinwire.run.split._cutting import Cutting  # noqa: E402
+from thinwire.run.split._hollow import layout_without_weights  # noqa: E402
+from thinwire.run.split._layout import layout_of  # noqa: E402
+from thinwire.run.split._miniature import miniature_of  # noqa: E402
+from thinwire.run.split._proof import prove  # noqa: E402
 
 REAL = {
     "glm4_moe": {"hidden_size": 4096, "num_attention_heads": 96, "head_dim": 128},
@@ -156,7 +156,7 @@ def test_two_ranks_share_no_card_while_another_is_idle(wishes, cards):
 
 
 def test_a_mac_offers_what_its_driver_recommends(monkeypatch):
-    from thinwire.split._machines import _free_memory
+    from thinwire.run.split._machines import _free_memory
 
     monkeypatch.setattr("torch.mps.recommended_max_memory", lambda: 10_600)
     monkeypatch.setattr("torch.mps.driver_allocated_memory", lambda: 600)

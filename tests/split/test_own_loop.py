@@ -24,7 +24,7 @@ from split_models import (
 )
 
 from thinwire.errors import InputError
-from thinwire.split import split_pretrained
+from thinwire.run.split import split_pretrained
 
 transformers = pytest.importorskip("transformers")
 peft = pytest.importorskip("peft")
@@ -118,10 +118,10 @@ def tied(root):
 
 def experts_saved(root):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("thinwire.split._saving._SHARD_BYTES", 100_000)
-        patch.setattr("thinwire.split._channel._SMALL", 5000)
-        patch.setattr("thinwire.split._channel._CHUNK", 3000)
-        patch.setattr("thinwire.split._channel._WINDOW", 10_000)
+        patch.setattr("thinwire.run.split._saving._SHARD_BYTES", 100_000)
+        patch.setattr("thinwire.run.split._channel._SMALL", 5000)
+        patch.setattr("thinwire.run.split._channel._CHUNK", 3000)
+        patch.setattr("thinwire.run.split._channel._WINDOW", 10_000)
         split_pretrained(root / "mixtral").save_pretrained(root / "saved experts")
 
 
@@ -231,7 +231,7 @@ def little_memory(root):
 
 def no_miniature(root):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("thinwire.split._miniature._MAX_PARAMS", 0)
+        patch.setattr("thinwire.run.split._miniature._MAX_PARAMS", 0)
         with pytest.raises(InputError, match="proof=False skips"):
             split_pretrained(root / "llama")
         with warnings.catch_warnings(record=True, action="always") as caught:
@@ -421,7 +421,7 @@ def test_mistakes_are_named(runs):
 def test_too_few_batches_for_equal_machines_are_named():
     """By given speeds, since a real run's depend on the load of its machine."""
     from thinwire.planner.pipeline import Costs, Hop, Machine, Part, best_pipeline
-    from thinwire.split._telling import accumulation_advice
+    from thinwire.run.split._telling import accumulation_advice
 
     layers = (Part(forward=1e9, backward=2e9),) * 3
     costs = Costs(embedding=Part(), layers=layers, head=Part(), width=8, value_bytes=4)

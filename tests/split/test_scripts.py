@@ -74,7 +74,7 @@ def on_a_card_until_killed(rank, size, folder):
     from simulated_accelerator import simulate_accelerator
 
     from thinwire.errors import InputError
-    from thinwire.split import split_pretrained
+    from thinwire.run.split import split_pretrained
 
     sys.path.append(str(HOUSE / "benchmarks"))
     from devices._accelerator_split import errors_of

@@ -17,7 +17,7 @@ from split_models import (
     with_lora,
 )
 
-from thinwire.split import split_pretrained
+from thinwire.run.split import split_pretrained
 
 transformers = pytest.importorskip("transformers")
 peft = pytest.importorskip("peft")
@@ -256,7 +256,7 @@ def program(rank, size, root):
             "full": lambda root: resumed(root, "full", exact(root / "llama"), "three"),
         }
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("thinwire.split._channel._SMALL", 5000)  # so that some tensors are large
+        patch.setattr("thinwire.run.split._channel._SMALL", 5000)  # so that some tensors are large
         return each_case(found, root)
 
 

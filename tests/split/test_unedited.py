@@ -14,7 +14,7 @@ from split_models import largest_difference, once, run_ranks, save_family
 from thinwire.errors import InputError
 from thinwire.run._ssh.launch import with_method
 from thinwire.run._unedited.rank import check_method
-from thinwire.split.unedited import suggest_split
+from thinwire.run.split.unedited import suggest_split
 
 transformers = pytest.importorskip("transformers")
 peft = pytest.importorskip("peft")

@@ -20,7 +20,7 @@ from split_models import (
     with_lora,
 )
 
-from thinwire.split import split_pretrained
+from thinwire.run.split import split_pretrained
 
 transformers = pytest.importorskip("transformers")
 peft = pytest.importorskip("peft")
@@ -274,7 +274,7 @@ def saved_before_a_merge(root):
 
 def failure_after_training(root):
     """Rank 1 fails, and so does rank 0 at its next pass. Nobody has saved the model."""
-    from thinwire.split._ranks import leave
+    from thinwire.run.split._ranks import leave
 
     os.chdir(root)
     model = step(with_lora(load(root / "llama")))
@@ -286,7 +286,7 @@ def failure_after_training(root):
 
 
 def merged_after_the_end(root):
-    from thinwire.split._ranks import leave
+    from thinwire.run.split._ranks import leave
 
     model = step(with_lora(load(root / "llama")))
     if rank() == 0:

@@ -70,7 +70,7 @@ from thinwire.run._unedited.children import (
 from thinwire.run._unedited.restart import Restart
 from thinwire.run.program import Program
 from thinwire.run.settings import MethodSpec
-from thinwire.split.unedited import (
+from thinwire.run.split.unedited import (
     check_settings,
     end_splits,
     impose_split,

@@ -24,10 +24,10 @@ from thinwire._base.torch_internals import tree_map_only
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.compress.hidden import without_autocast
 from thinwire.errors import InputError, ThinwireError
-from thinwire.split._channel import Call, Message, tensor_of
-from thinwire.split._gradients import catch_up, live_splits
-from thinwire.split._split import Split
-from thinwire.split._stage import Entry, Sent
+from thinwire.run.split._channel import Call, Message, tensor_of
+from thinwire.run.split._gradients import catch_up, live_splits
+from thinwire.run.split._split import Split
+from thinwire.run.split._stage import Entry, Sent
 
 _REQUESTS = (
     *("done", "forward", "weights", "digests", "optimizer"),

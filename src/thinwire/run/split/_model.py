@@ -14,13 +14,13 @@ import torch
 from torch import nn
 
 from thinwire.errors import InputError
-from thinwire.split._gradients import catch_up
-from thinwire.split._leading import follow
-from thinwire.split._passes import forward, generate
-from thinwire.split._placeholder import Placeholder, mark
-from thinwire.split._random import adopt_torch_state
-from thinwire.split._saving import save_model, saving, whole_adapters
-from thinwire.split._split import Split
+from thinwire.run.split._gradients import catch_up
+from thinwire.run.split._leading import follow
+from thinwire.run.split._passes import forward, generate
+from thinwire.run.split._placeholder import Placeholder, mark
+from thinwire.run.split._random import adopt_torch_state
+from thinwire.run.split._saving import save_model, saving, whole_adapters
+from thinwire.run.split._split import Split
 
 _ANCHOR = "device_anchor"
 """An empty first parameter, so that `model.device` and `next(model.parameters()).device` are this

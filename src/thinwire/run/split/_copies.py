@@ -10,9 +10,9 @@ import torch
 
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.errors import InputError
-from thinwire.split._leading import fetch_from, follow, leading, own_weights
-from thinwire.split._split import Split
-from thinwire.split._telling import say
+from thinwire.run.split._leading import fetch_from, follow, leading, own_weights
+from thinwire.run.split._split import Split
+from thinwire.run.split._telling import say
 
 _ROUNDING = 1e-4
 """Of a weight's largest value: how far unlike processors' steps may take two copies apart."""

@@ -13,7 +13,7 @@ import torch
 
 from thinwire._base.system.memory import memory_facts, memory_within_ulimit, process_memory
 from thinwire.planner.pipeline import Hop, Machine
-from thinwire.split._channel import Channel
+from thinwire.run.split._channel import Channel
 from thinwire.wire import Work
 from thinwire.wire.virtual.remote import RemoteComm
 

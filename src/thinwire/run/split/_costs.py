@@ -10,7 +10,7 @@ from typing import Any
 from torch import nn
 
 from thinwire.planner.pipeline import Costs, Part, checkpointed
-from thinwire.split._layout import Layout
+from thinwire.run.split._layout import Layout
 
 _BESIDE_PRODUCTS = 1.25
 """A layer's time over that of its matrices: attention, norms and adapters come on top."""

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from thinwire.errors import InputError
-from thinwire.split._channel import Channel
+from thinwire.run.split._channel import Channel
 
 
 def own_device(channel: Channel, device_map: Any) -> torch.device:

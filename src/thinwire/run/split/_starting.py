@@ -16,27 +16,27 @@ import torch
 
 from thinwire.errors import InputError
 from thinwire.loop.launch import current_launch
-from thinwire.split._cards import own_device
-from thinwire.split._channel import Channel
-from thinwire.split._costs import Shapes
-from thinwire.split._cutting import Cutting, likely_usage
-from thinwire.split._files import patch_files
-from thinwire.split._gradients import catch_up, watch
-from thinwire.split._hollow import layout_without_weights
-from thinwire.split._layout import Layout, layout_of
-from thinwire.split._leading import asking_forward
-from thinwire.split._loading import class_and_config, load_stage
-from thinwire.split._machines import measure, memory_in_use
-from thinwire.split._miniature import miniature_of
-from thinwire.split._model import add_anchor, mark_state_dicts, split_class
-from thinwire.split._peft import patch_peft
-from thinwire.split._proof import prove
-from thinwire.split._random import adopt_all_states, draw_in_turn
-from thinwire.split._ranks import newest, own_channel
-from thinwire.split._saving import fetch_values
-from thinwire.split._split import Split
-from thinwire.split._stage import Stage
-from thinwire.split._telling import say, stages_text
+from thinwire.run.split._cards import own_device
+from thinwire.run.split._channel import Channel
+from thinwire.run.split._costs import Shapes
+from thinwire.run.split._cutting import Cutting, likely_usage
+from thinwire.run.split._files import patch_files
+from thinwire.run.split._gradients import catch_up, watch
+from thinwire.run.split._hollow import layout_without_weights
+from thinwire.run.split._layout import Layout, layout_of
+from thinwire.run.split._leading import asking_forward
+from thinwire.run.split._loading import class_and_config, load_stage
+from thinwire.run.split._machines import measure, memory_in_use
+from thinwire.run.split._miniature import miniature_of
+from thinwire.run.split._model import add_anchor, mark_state_dicts, split_class
+from thinwire.run.split._peft import patch_peft
+from thinwire.run.split._proof import prove
+from thinwire.run.split._random import adopt_all_states, draw_in_turn
+from thinwire.run.split._ranks import newest, own_channel
+from thinwire.run.split._saving import fetch_values
+from thinwire.run.split._split import Split
+from thinwire.run.split._stage import Stage
+from thinwire.run.split._telling import say, stages_text
 
 _numbers = itertools.count()
 
@@ -55,7 +55,7 @@ def start_split(
     given = {key: arguments[key] for key in ("bits", "tokens", "full", "head")}
     given["cuts"], proof = arguments["cuts"] and list(arguments["cuts"]), arguments["proof"]
     if importlib.util.find_spec("accelerate"):  # a loop of one's own does without it
-        from thinwire.split._trainer import patch_trainer
+        from thinwire.run.split._trainer import patch_trainer
 
         patch_trainer()
     patch_peft()

@@ -26,10 +26,10 @@ from thinwire._base.files import write_whole
 from thinwire._base.system.files import cache_folder
 from thinwire.errors import InputError
 from thinwire.planner.pipeline import Hop, Machine, Pipeline, best_pipeline
-from thinwire.split._arguments import newest_arguments
-from thinwire.split._channel import Channel
-from thinwire.split._costs import Shapes, Usage
-from thinwire.split._telling import bits_text, say
+from thinwire.run.split._arguments import newest_arguments
+from thinwire.run.split._channel import Channel
+from thinwire.run.split._costs import Shapes, Usage
+from thinwire.run.split._telling import bits_text, say
 from thinwire.units import format_size
 from thinwire.wire.virtual.remote import RemoteComm
 

@@ -16,10 +16,10 @@ from safetensors.torch import save_file
 
 from thinwire._base.files import write_whole
 from thinwire.errors import InputError
-from thinwire.split._copies import check_copies
-from thinwire.split._leading import fetch_weights, leading
-from thinwire.split._placeholder import Placeholder, placeholders_in, with_values
-from thinwire.split._split import Split
+from thinwire.run.split._copies import check_copies
+from thinwire.run.split._leading import fetch_weights, leading
+from thinwire.run.split._placeholder import Placeholder, placeholders_in, with_values
+from thinwire.run.split._split import Split
 
 FACTS = "thinwire_split.json"
 """Beside saved weights: the cuts and the bits that they were trained with."""

@@ -16,8 +16,8 @@ from thinwire._base.importing import when_imported
 from thinwire._base.patching import patch
 from thinwire.errors import InputError, nearest
 from thinwire.extras import needs
-from thinwire.split._miniature import is_out_of_memory
-from thinwire.split.pretrained import check_arguments, split_pretrained
+from thinwire.run.split._miniature import is_out_of_memory
+from thinwire.run.split.pretrained import check_arguments, split_pretrained
 from thinwire.wire._place import hide_place
 
 _DEFAULTS = {
@@ -50,7 +50,7 @@ def impose_split(settings: Mapping[str, Any]) -> None:
     """Have `from_pretrained` split every causal language model that this process loads."""
     # Not at the top: every rank imports this module, and only a split needs transformers.
     with needs("transformers[torch]", "--split"):
-        from thinwire.split._arguments import watch_arguments
+        from thinwire.run.split._arguments import watch_arguments
 
     arguments = check_settings(settings)
     hide_place()
@@ -59,7 +59,7 @@ def impose_split(settings: Mapping[str, Any]) -> None:
         name = args[0] if args else options.get("pretrained_model_name_or_path")
         if name is None or not _is_language_model(cls) or hasattr(cls, "is_split_class"):
             return plain(cls, *args, **options)
-        from thinwire.split._starting import start_split
+        from thinwire.run.split._starting import start_split
 
         options.pop("pretrained_model_name_or_path", None)
         # The Auto classes pass an adapter's folder on like this, beside its base model's name.
@@ -81,18 +81,18 @@ def impose_split(settings: Mapping[str, Any]) -> None:
 
 def end_splits(error: BaseException | None = None) -> None:
     """End this process's part in its split models, if it has any. Blocks."""
-    if ranks := sys.modules.get("thinwire.split._ranks"):
+    if ranks := sys.modules.get("thinwire.run.split._ranks"):
         ranks.leave(error)
 
 
 def save_splits(error: BaseException) -> None:
     """After the script's error, see to it that a split model that has trained is saved. Blocks."""
-    if ranks := sys.modules.get("thinwire.split._ranks"):
+    if ranks := sys.modules.get("thinwire.run.split._ranks"):
         ranks.save_after(error)
 
 
 def _is_split() -> bool:
-    ranks = sys.modules.get("thinwire.split._ranks")
+    ranks = sys.modules.get("thinwire.run.split._ranks")
     return bool(ranks and ranks.has_met())
 
 

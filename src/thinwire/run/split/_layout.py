@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 from thinwire.errors import InputError
-from thinwire.split._miniature import batch_of
+from thinwire.run.split._miniature import batch_of
 
 
 @dataclass(frozen=True, kw_only=True)

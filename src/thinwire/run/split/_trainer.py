@@ -29,15 +29,15 @@ from thinwire._base.torch_internals import tree_map_only
 from thinwire.errors import InputError
 from thinwire.integrations.transformers import _internals as internals
 from thinwire.integrations.transformers._checkpoints import STATE_FILE, checkpoints_in, is_whole
-from thinwire.split._arguments import use_one_card, watch_arguments
-from thinwire.split._channel import tensor_of
-from thinwire.split._gradients import catch_up
-from thinwire.split._leading import fetch_optimizer, follow, leading
-from thinwire.split._passes import passing
-from thinwire.split._saving import FACTS, load_model, load_optimizer, split_of
-from thinwire.split._split import Split
-from thinwire.split._stage import Sent
-from thinwire.split._telling import say
+from thinwire.run.split._arguments import use_one_card, watch_arguments
+from thinwire.run.split._channel import tensor_of
+from thinwire.run.split._gradients import catch_up
+from thinwire.run.split._leading import fetch_optimizer, follow, leading
+from thinwire.run.split._passes import passing
+from thinwire.run.split._saving import FACTS, load_model, load_optimizer, split_of
+from thinwire.run.split._split import Split
+from thinwire.run.split._stage import Sent
+from thinwire.run.split._telling import say
 
 _LAUNCHERS = ("LOCAL_RANK", "WORLD_SIZE", "PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE")
 """The variables by which Accelerate knows that it is one of several."""

@@ -20,8 +20,8 @@ from thinwire._base.fibers import inside_backward
 from thinwire._base.patching import patch
 from thinwire._base.torch_internals import NORMS, UNSCALE, require
 from thinwire.errors import InputError
-from thinwire.split._split import Split
-from thinwire.split._stage import in_stage_backward
+from thinwire.run.split._split import Split
+from thinwire.run.split._stage import in_stage_backward
 
 _splits: weakref.WeakValueDictionary[int, Split] = weakref.WeakValueDictionary()
 _awaited: list[nn.Parameter] = []

@@ -16,7 +16,7 @@ from torch import nn
 from thinwire._base.observing import one_line
 from thinwire._base.torch_internals import tree_map_only
 from thinwire.errors import InputError
-from thinwire.split._layout import Layout, layers_of, layout_of, outer_modules
+from thinwire.run.split._layout import Layout, layers_of, layout_of, outer_modules
 
 _MAX_RETURNED = 4
 """The longest tuple that a layer is taken to return."""

@@ -20,11 +20,11 @@ from thinwire.errors import InputError
 from thinwire.loop.interface import Journal, Training, asked, start_journal
 from thinwire.loop.launch import current_launch
 from thinwire.planner.pipeline import Pipeline
-from thinwire.split._cutting import Cutting
-from thinwire.split._machines import memory_in_use
-from thinwire.split._placeholder import Origin, Placeholder, mark
-from thinwire.split._stage import Stage
-from thinwire.split._telling import accumulation_advice, say, step_text
+from thinwire.run.split._cutting import Cutting
+from thinwire.run.split._machines import memory_in_use
+from thinwire.run.split._placeholder import Origin, Placeholder, mark
+from thinwire.run.split._stage import Stage
+from thinwire.run.split._telling import accumulation_advice, say, step_text
 from thinwire.units import format_size
 from thinwire.wire import Work
 from thinwire.wire.virtual.remote import RemoteComm

@@ -68,7 +68,7 @@ def split_pretrained(
     place = session() or place_from_environment()
     if place is None or place.size == 1:
         return AutoModelForCausalLM.from_pretrained(name, **options)
-    from thinwire.split._starting import start_split
+    from thinwire.run.split._starting import start_split
 
     return start_split(os.fspath(name), arguments, options)
 

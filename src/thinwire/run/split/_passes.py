@@ -14,12 +14,12 @@ from transformers.modeling_outputs import CausalLMOutputWithPast
 from thinwire._base.torch_internals import tree_leaves, tree_map_only
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.errors import InputError
+from thinwire.run.split._copies import check_before_pass
+from thinwire.run.split._gradients import catch_up, live_splits
+from thinwire.run.split._leading import asking_forward, follow, leading, main_output
+from thinwire.run.split._split import Split
+from thinwire.run.split._stage import Entry, Sent
 from thinwire.seeds import seed_for
-from thinwire.split._copies import check_before_pass
-from thinwire.split._gradients import catch_up, live_splits
-from thinwire.split._leading import asking_forward, follow, leading, main_output
-from thinwire.split._split import Split
-from thinwire.split._stage import Entry, Sent
 
 _UNSUPPORTED = ("inputs_embeds", "cache", "past_key_values")
 _EVALUATING = "a forward pass without gradients"

@@ -25,11 +25,11 @@ from torch import nn
 from thinwire._base.torch_internals import tree_map_only
 from thinwire.compress.hidden import decode_hidden, encode_hidden, without_autocast
 from thinwire.errors import InputError
+from thinwire.run.split._channel import Channel
+from thinwire.run.split._layout import Layout
+from thinwire.run.split._placeholder import stored_placeholder
+from thinwire.run.split._virtual import VirtualTime
 from thinwire.seeds import seed_for
-from thinwire.split._channel import Channel
-from thinwire.split._layout import Layout
-from thinwire.split._placeholder import stored_placeholder
-from thinwire.split._virtual import VirtualTime
 
 
 class Sent(Exception):

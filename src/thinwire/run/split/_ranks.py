@@ -16,13 +16,13 @@ from thinwire._base.observing import one_line
 from thinwire._base.patching import patch_everywhere
 from thinwire.errors import InputError, ThinwireError, WorkerFailedError
 from thinwire.loop.interface import at_exit
-from thinwire.split._channel import Channel
-from thinwire.split._gradients import catch_up, live_splits
-from thinwire.split._leading import answer_unjoined, leading
-from thinwire.split._peft import MERGING, repeat_merge
-from thinwire.split._saving import RESCUING
-from thinwire.split._split import Split, journals
-from thinwire.split._telling import say
+from thinwire.run.split._channel import Channel
+from thinwire.run.split._gradients import catch_up, live_splits
+from thinwire.run.split._leading import answer_unjoined, leading
+from thinwire.run.split._peft import MERGING, repeat_merge
+from thinwire.run.split._saving import RESCUING
+from thinwire.run.split._split import Split, journals
+from thinwire.run.split._telling import say
 from thinwire.wire.sockets import connect
 from thinwire.wire.virtual.remote import session
 

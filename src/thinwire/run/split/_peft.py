@@ -13,12 +13,12 @@ import torch
 from torch import nn
 
 from thinwire._base.patching import patch
-from thinwire.split._gradients import catch_up
-from thinwire.split._leading import follow
-from thinwire.split._placeholder import Placeholder, pass_checks
-from thinwire.split._random import adopt_torch_state
-from thinwire.split._saving import saving, split_of, whole_adapters
-from thinwire.split._split import Split
+from thinwire.run.split._gradients import catch_up
+from thinwire.run.split._leading import follow
+from thinwire.run.split._placeholder import Placeholder, pass_checks
+from thinwire.run.split._random import adopt_torch_state
+from thinwire.run.split._saving import saving, split_of, whole_adapters
+from thinwire.run.split._split import Split
 
 _TUNER = "peft.tuners.tuners_utils.BaseTuner"
 _MERGES = ("merge_and_unload", "unload", "merge_adapter", "unmerge_adapter")

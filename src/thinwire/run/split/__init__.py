@@ -1,5 +1,5 @@
 """One model whose layers are spread over several machines."""
 
-from thinwire.split.pretrained import split_pretrained
+from thinwire.run.split.pretrained import split_pretrained
 
 __all__ = ["split_pretrained"]

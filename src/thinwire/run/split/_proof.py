@@ -15,10 +15,10 @@ import torch
 
 from thinwire._base.observing import one_line
 from thinwire.errors import InputError
-from thinwire.split._channel import Channel
-from thinwire.split._layout import Layout
-from thinwire.split._miniature import batch_of, check_memory
-from thinwire.split._stage import Sent, Stage, stage_backward
+from thinwire.run.split._channel import Channel
+from thinwire.run.split._layout import Layout
+from thinwire.run.split._miniature import batch_of, check_memory
+from thinwire.run.split._stage import Sent, Stage, stage_backward
 from thinwire.wire import Arrival, Comm, Packet, Tag
 
 _TOLERANCE = 1e-4

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 import numpy as np
 import torch
 
-from thinwire.split._channel import Channel
+from thinwire.run.split._channel import Channel
 
 
 def adopt_torch_state(channel: Channel, src: int) -> None:

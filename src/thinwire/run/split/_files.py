@@ -15,15 +15,15 @@ from typing import Any
 import torch
 
 from thinwire._base.patching import patch_everywhere
-from thinwire.split._gradients import live_splits
-from thinwire.split._leading import leading
-from thinwire.split._placeholder import (
+from thinwire.run.split._gradients import live_splits
+from thinwire.run.split._leading import leading
+from thinwire.run.split._placeholder import (
     allow_pickling,
     placeholders_in,
     stored_placeholder,
     with_values,
 )
-from thinwire.split._telling import say
+from thinwire.run.split._telling import say
 
 _CONTENT = ("obj", "tensors")
 """What the writing functions call their first parameter."""
