@@ -9,8 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 from thinwire.cluster import Cluster, Node
 from thinwire.cluster.spec import node_joules
-from thinwire.elastic import Member, RollCall
-from thinwire.elastic.away import check_away, pause_while_away
 from thinwire.errors import InputError
 from thinwire.methods import Auto, Continuous, DiLoCo, Method, build_method
 from thinwire.methods._fitting import Facts, fitted, name_of
@@ -22,6 +20,8 @@ from thinwire.planner.rule import Advice
 from thinwire.planner.workload import compute_times, workload_of_task
 from thinwire.report.record import End, Line, Run
 from thinwire.report.writer import RunWriter, Totals, columns
+from thinwire.run.elastic import Member, RollCall
+from thinwire.run.elastic.away import check_away, pause_while_away
 from thinwire.run.settings import Assigned, MethodSpec, TrainSettings, WireSettings
 from thinwire.runtime import Runner
 from thinwire.wire.base import Comm
@@ -113,7 +113,7 @@ class Job:
 
     @property
     def regroups(self) -> bool:
-        """Whether the method is restarted among those who are there, see `thinwire.elastic`."""
+        """Whether the method is restarted among those who are there, see `thinwire.run.elastic`."""
         return self.wire.losses == "elastic" and self.method.traits.elastic and not self.num_servers
 
     @property

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from thinwire._base.observing import tell
 from thinwire._base.system.files import private_file
 from thinwire._base.system.shell import command_line
-from thinwire.elastic import RollCall
+from thinwire.run.elastic import RollCall
 from thinwire.wire._address import free_port
 from thinwire.wire._stop import defer_sigterm
 from thinwire.wire.keys import TOKEN, TOKEN_FILE

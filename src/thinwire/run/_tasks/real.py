@@ -34,7 +34,6 @@ from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.cluster import Cluster, cluster_to_toml, load_cluster
 from thinwire.cluster.emulation import SleepingStopwatch, check_emulation
 from thinwire.collectives.native import NativeGroup, join_native
-from thinwire.elastic import RollCall
 from thinwire.energy.ranks import RankMeter, energy_fields, estimated_joules
 from thinwire.errors import InputError, ThinwireError
 from thinwire.measure.group import start_processes as start_ranks
@@ -48,6 +47,7 @@ from thinwire.run._tasks._resuming import TaskCheckpoints, refuse_unresumable_ru
 from thinwire.run._tasks.foresee import foresee
 from thinwire.run._tasks.recipes import recipes_for
 from thinwire.run._tasks.weights import KeptWeights
+from thinwire.run.elastic import RollCall
 from thinwire.run.experiment import Done, Job, Programs, resolve_auto, summary
 from thinwire.run.settings import MethodSpec, assign
 from thinwire.runtime.control import share

@@ -4,7 +4,7 @@ A method's program never sees a change of the workers. It runs among the present
 interrupted, and begins again among the new ones, as after a checkpoint.
 """
 
-from thinwire.elastic.member import Member
-from thinwire.elastic.roll_call import RollCall
+from thinwire.run.elastic.member import Member
+from thinwire.run.elastic.roll_call import RollCall
 
 __all__ = ["Member", "RollCall"]

@@ -8,8 +8,8 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from thinwire.cluster import Node
-from thinwire.elastic.handover import receive_tree, send_tree
 from thinwire.errors import PeerDiedError, ThinwireError
+from thinwire.run.elastic.handover import receive_tree, send_tree
 from thinwire.wire.base import Comm
 from thinwire.wire.entrance import Contact, Entrance
 
