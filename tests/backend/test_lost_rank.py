@@ -12,7 +12,7 @@ import torch.distributed as dist
 from thinwire._backend import estimates
 from thinwire.collectives._surviving import SurvivingSum
 from thinwire.errors import PeerDiedError
-from thinwire.runtime.control import share
+from thinwire.loop.runtime.control import share
 from thinwire.testing.processes import Ended, run_processes
 from thinwire.wire._lost import Decider, allow_lost_hosts
 from thinwire.wire._transport import Transport

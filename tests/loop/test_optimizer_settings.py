@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from thinwire.loop.base._settings import settings_of
-from thinwire.runtime.control import packed, unpacked
+from thinwire.loop.runtime.control import packed, unpacked
 
 
 @pytest.mark.parametrize("number", [np.float64, np.float32, np.array, torch.tensor])

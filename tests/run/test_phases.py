@@ -9,12 +9,12 @@ import torch
 
 from thinwire.cluster import load_cluster
 from thinwire.collectives import barrier
+from thinwire.loop.runtime.results import RankResult, gather_results
 from thinwire.methods import build_method
 from thinwire.report.record import Step
 from thinwire.report.writer import RunWriter, Totals
 from thinwire.run.experiment import Job, Programs, run_virtual
 from thinwire.run.settings import TrainSettings
-from thinwire.runtime.results import RankResult, gather_results
 from thinwire.testing.processes import run_processes
 from thinwire.testing.toys import Moons
 from thinwire.wire import Comm, Packet

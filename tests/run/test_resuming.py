@@ -14,10 +14,10 @@ import torch
 
 from thinwire.cluster import cluster_to_toml, load_cluster
 from thinwire.errors import InputError
+from thinwire.loop.runtime.signals import Stopping
 from thinwire.report import read_record
 from thinwire.run._tasks import _resuming
 from thinwire.run._tasks.real import Running, run_here
-from thinwire.runtime.signals import Stopping
 from thinwire.testing.processes import run_processes
 from thinwire.testing.toys import Moons
 

@@ -9,13 +9,13 @@ import pytest
 import torch
 
 from thinwire.checkpoints._files import read_file, write_file
+from thinwire.loop.runtime import Runner
 from thinwire.methods.averaging import UpdateCodec
 from thinwire.methods.serving import Message
 from thinwire.planner.rule import Situation
 from thinwire.run.serve.auto import _announcement, _rounds_for
 from thinwire.run.serve.job import Setup, describe
 from thinwire.run.serve.protocol import Commit, pack_numbers, unpack_numbers
-from thinwire.runtime import Runner
 from thinwire.worker.batches import SampleStream
 
 ADAM = {"optimizer": "adamw", "lr": 0.01}

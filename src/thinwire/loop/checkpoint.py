@@ -32,11 +32,11 @@ from thinwire.loop.hooks._base import open_hooks
 from thinwire.loop.launch import current_launch
 from thinwire.loop.public import finish
 from thinwire.loop.record._stats import own_grads
+from thinwire.loop.runtime.checkpoint import load_checkpoint, refuse_unresumable, save_checkpoint
+from thinwire.loop.runtime.frozen import listed, unwrapped
+from thinwire.loop.runtime.signals import WITHIN, Stopped, Stopping
 from thinwire.loop.sharding import ShardedLoader
 from thinwire.loop.shared._own_loop import keep_own_weights, restore_own_weights, sharings
-from thinwire.runtime.checkpoint import load_checkpoint, refuse_unresumable, save_checkpoint
-from thinwire.runtime.frozen import listed, unwrapped
-from thinwire.runtime.signals import WITHIN, Stopped, Stopping
 from thinwire.wire.virtual.remote import RemoteComm
 
 _PATIENCE = 60.0

@@ -41,9 +41,9 @@ from thinwire.loop.hooks._script import (
 )
 from thinwire.loop.launch import current_launch
 from thinwire.loop.public import choose_method, distribute
+from thinwire.loop.runtime.frozen import note_origin
 from thinwire.methods import DDP, SSGD, Auto, Method
 from thinwire.methods._fitting import Facts, fitted, fitted_line
-from thinwire.runtime.frozen import note_origin
 from thinwire.units import format_size
 
 _OPTIONS = inspect.signature(distribute).parameters

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from thinwire.cluster import Cluster, Node
 from thinwire.cluster.spec import node_joules
 from thinwire.errors import InputError
+from thinwire.loop.runtime import Runner
 from thinwire.methods import Auto, Continuous, DiLoCo, Method, build_method
 from thinwire.methods._fitting import Facts, fitted, name_of
 from thinwire.methods.table import settings_of
@@ -23,7 +24,6 @@ from thinwire.report.writer import RunWriter, Totals, columns
 from thinwire.run.elastic import Member, RollCall
 from thinwire.run.elastic.away import check_away, pause_while_away
 from thinwire.run.settings import Assigned, MethodSpec, TrainSettings, WireSettings
-from thinwire.runtime import Runner
 from thinwire.wire.base import Comm
 from thinwire.wire.faults import FaultPlan
 from thinwire.wire.meter import Meter

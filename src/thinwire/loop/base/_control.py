@@ -16,9 +16,9 @@ from thinwire._base.installing import refuse_old_torch
 from thinwire.collectives._surviving import broadcast_to_survivors
 from thinwire.errors import InputError
 from thinwire.loop.base._settings import same_setting, settings_of
+from thinwire.loop.runtime.control import packed, share, start_share, unpacked
 from thinwire.methods import Method
 from thinwire.methods._going_on import goes_on
-from thinwire.runtime.control import packed, share, start_share, unpacked
 from thinwire.wire._survivors import post_to_all
 from thinwire.wire.base import Comm
 from thinwire.wire.packet import Packet

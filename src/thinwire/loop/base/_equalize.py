@@ -16,7 +16,7 @@ from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.collectives._surviving import broadcast_to_survivors
 from thinwire.errors import InputError
 from thinwire.loop.base._control import Control
-from thinwire.runtime.frozen import note_origin
+from thinwire.loop.runtime.frozen import note_origin
 from thinwire.units import format_size, format_time
 
 PIECE = 8 << 20

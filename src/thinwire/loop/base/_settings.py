@@ -17,7 +17,7 @@ import torch
 from torch.optim import SGD, Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from thinwire.runtime.checkpoint import IMPLEMENTATION
+from thinwire.loop.runtime.checkpoint import IMPLEMENTATION
 
 Settings: TypeAlias = list[dict[str, Any]]
 

@@ -36,8 +36,8 @@ from thinwire.loop.core._unequal_lengths import ANSWER, WireJoin
 from thinwire.loop.observer._calls import Collective
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
+from thinwire.loop.runtime.control import packed, unpacked
 from thinwire.methods._stream import giving_way
-from thinwire.runtime.control import packed, unpacked
 from thinwire.wire._survivors import post_to_all
 
 _SPARE_STEPS, _PATIENCE = 16, 15.0

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader
 
 from thinwire.errors import InputError
 from thinwire.loop.base._generators import Generators
-from thinwire.runtime.frozen import unwrapped
+from thinwire.loop.runtime.frozen import unwrapped
 from thinwire.seeds import seed_for
 from thinwire.worker.replica import DeviceGenerator
 

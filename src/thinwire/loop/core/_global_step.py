@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from thinwire.loop.core._body import LoopBody
+from thinwire.loop.runtime import Runner
 from thinwire.methods.meetings import Place
-from thinwire.runtime import Runner
 
 
 class GlobalStep:

@@ -80,11 +80,11 @@ from thinwire.loop.observer._steps import OptimizerPatch, StepEvents
 from thinwire.loop.record._cost import ForwardCost
 from thinwire.loop.record._journal import Journal, Values
 from thinwire.loop.record._stats import Counts, Stats
+from thinwire.loop.runtime import MethodState, Runner
+from thinwire.loop.runtime.frozen import note_origin
 from thinwire.methods import Auto, Continuous, Method
 from thinwire.methods._stream import follows_settings
 from thinwire.methods.harm import Cautions
-from thinwire.runtime import MethodState, Runner
-from thinwire.runtime.frozen import note_origin
 from thinwire.wire.meter import Meter
 from thinwire.wire.sockets import SocketComm
 from thinwire.wire.virtual.remote import RemoteComm, RemoteTask

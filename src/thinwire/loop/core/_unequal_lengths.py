@@ -16,7 +16,7 @@ import msgspec
 
 from thinwire.errors import DeadlineError
 from thinwire.loop.base._settings import Settings
-from thinwire.runtime.control import packed, unpacked
+from thinwire.loop.runtime.control import packed, unpacked
 from thinwire.wire._survivors import post_to_all
 from thinwire.wire.base import ANY, Comm
 from thinwire.wire.packet import Packet

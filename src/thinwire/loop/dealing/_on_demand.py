@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.observer._listeners import Listener
-from thinwire.runtime.control import packed, unpacked
+from thinwire.loop.runtime.control import packed, unpacked
 from thinwire.wire._survivors import lost_ranks
 from thinwire.wire.base import ANY, Comm
 

@@ -19,8 +19,8 @@ from thinwire.loop.core._loop import Loop
 from thinwire.loop.observer._calls import Collective
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
+from thinwire.loop.runtime.control import packed, unpacked
 from thinwire.methods.serving import step_away
-from thinwire.runtime.control import packed, unpacked
 from thinwire.wire._survivors import lost_ranks, post_to_all
 from thinwire.wire.packet import Packet
 

@@ -44,7 +44,7 @@ from thinwire.loop.observer._calls import Forward
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._model_hooks import members
 from thinwire.loop.observer._observer import observer
-from thinwire.runtime.control import gather
+from thinwire.loop.runtime.control import gather
 from thinwire.wire.base import Comm
 
 KEY = "thinwire"

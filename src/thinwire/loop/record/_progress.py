@@ -42,8 +42,8 @@ from thinwire.loop.record._outcome import (
 )
 from thinwire.loop.record._recording import host_name
 from thinwire.loop.record._script_clock import Activity, Contention, Scheduler, ScriptClock
+from thinwire.loop.runtime.control import packed, share, unpacked
 from thinwire.report.words import join_words
-from thinwire.runtime.control import packed, share, unpacked
 from thinwire.units import format_rate, format_time
 from thinwire.wire._survivors import lost_ranks
 from thinwire.wire.sockets import SocketComm

@@ -31,13 +31,13 @@ from thinwire.loop.base._control import Control
 from thinwire.loop.launch import current_launch
 from thinwire.loop.record._journal import Asked, Sink, Summary, Training, WriteStep, method_name
 from thinwire.loop.record._loss_means import Stretch
+from thinwire.loop.runtime.results import RankResult, gather_results
 from thinwire.methods import Method
 from thinwire.report import Line, Note, Recorder, Run, RunView
 from thinwire.report.heading import header
 from thinwire.report.recorder import part_name
 from thinwire.report.words import size_words, time_words
 from thinwire.report.writer import RunWriter, Totals
-from thinwire.runtime.results import RankResult, gather_results
 from thinwire.wire._address import host_id, interface_of
 from thinwire.wire.sockets import SocketComm
 

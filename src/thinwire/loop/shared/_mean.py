@@ -31,8 +31,8 @@ from thinwire.collectives.rounded import all_reduce_rounded
 from thinwire.compress.rounding import MeanForm, Rounded
 from thinwire.loop.base._control import Control
 from thinwire.loop.base._equalize import digests_of, equalize, summary_of
+from thinwire.loop.runtime.control import packed, unpacked
 from thinwire.methods.background import sum_in_4_bits
-from thinwire.runtime.control import packed, unpacked
 from thinwire.wire._survivors import among_survivors
 from thinwire.wire.base import ANY, Comm
 from thinwire.wire.sockets import SocketComm

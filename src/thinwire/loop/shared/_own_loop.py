@@ -31,11 +31,11 @@ from thinwire.loop.core._running import running
 from thinwire.loop.hooks._base import open_hooks
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
+from thinwire.loop.runtime.frozen import listed
 from thinwire.loop.shared._files import watch_files
 from thinwire.loop.shared._mean import Weights, find_mean
 from thinwire.loop.shared._model import Swap
 from thinwire.loop.shared._sharing import Sharing
-from thinwire.runtime.frozen import listed
 
 sharings: list[Sharing] = []
 """One for each running `distribute` whose ranks take steps of their own."""

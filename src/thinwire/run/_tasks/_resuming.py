@@ -8,16 +8,16 @@ from functools import partial
 
 from thinwire.checkpoints import Found, Ranks, Store
 from thinwire.errors import InputError
-from thinwire.methods import Method
-from thinwire.runtime import Runner
-from thinwire.runtime.checkpoint import (
+from thinwire.loop.runtime import Runner
+from thinwire.loop.runtime.checkpoint import (
     changed_setting,
     load_checkpoint,
     refuse_unresumable,
     save_checkpoint,
 )
-from thinwire.runtime.control import share
-from thinwire.runtime.signals import WITHIN, Stopped, Stopping
+from thinwire.loop.runtime.control import share
+from thinwire.loop.runtime.signals import WITHIN, Stopped, Stopping
+from thinwire.methods import Method
 from thinwire.wire.base import Comm
 
 _PARTS = 20

@@ -36,6 +36,9 @@ from thinwire.cluster.emulation import SleepingStopwatch, check_emulation
 from thinwire.collectives.native import NativeGroup, join_native
 from thinwire.energy.ranks import RankMeter, energy_fields, estimated_joules
 from thinwire.errors import InputError, ThinwireError
+from thinwire.loop.runtime.control import share
+from thinwire.loop.runtime.frozen import frozen_digests, listed, note_origin, replaceable
+from thinwire.loop.runtime.results import RankResult, gather_results
 from thinwire.measure.group import start_processes as start_ranks
 from thinwire.methods.harm import Cautions
 from thinwire.planner.workload import cautions, measured_beside, model_of
@@ -50,9 +53,6 @@ from thinwire.run._tasks.weights import KeptWeights
 from thinwire.run.elastic import RollCall
 from thinwire.run.experiment import Done, Job, Programs, resolve_auto, summary
 from thinwire.run.settings import MethodSpec, assign
-from thinwire.runtime.control import share
-from thinwire.runtime.frozen import frozen_digests, listed, note_origin, replaceable
-from thinwire.runtime.results import RankResult, gather_results
 from thinwire.seeds import seed_for
 from thinwire.tasks import Task, load_task
 from thinwire.tasks.fingerprint import data_fingerprint

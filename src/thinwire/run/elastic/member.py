@@ -11,11 +11,11 @@ import torch
 
 from thinwire._base.torch_internals import tree_leaves
 from thinwire.errors import PeerDiedError
+from thinwire.loop.runtime import MethodState, Runner, Snapshot
+from thinwire.loop.runtime.frozen import frozen_digests, replaceable
 from thinwire.methods import Method
 from thinwire.run.elastic.handover import receive_tree, send_tree
 from thinwire.run.elastic.roll_call import Decision, RollCall
-from thinwire.runtime import MethodState, Runner, Snapshot
-from thinwire.runtime.frozen import frozen_digests, replaceable
 from thinwire.wire.among import Among
 from thinwire.wire.base import Tag, Work
 from thinwire.worker import Replica, Worker

@@ -15,6 +15,8 @@ from typing import Any, NoReturn, TypeVar
 import torch
 
 from thinwire.errors import InputError, NonFiniteError
+from thinwire.loop.runtime import Runner
+from thinwire.loop.runtime.frozen import listed
 from thinwire.methods.serving import Message
 from thinwire.run.serve.facts import differences
 from thinwire.run.serve.frozen import (
@@ -39,8 +41,6 @@ from thinwire.run.serve.protocol import (
     unpack_numbers,
 )
 from thinwire.run.serve.rounds import Rounds
-from thinwire.runtime import Runner
-from thinwire.runtime.frozen import listed
 from thinwire.seeds import seed_for
 from thinwire.tasks.fingerprint import VOCABULARY
 from thinwire.units import format_size

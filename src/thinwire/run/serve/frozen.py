@@ -19,8 +19,8 @@ from thinwire._base.flat import Flat
 from thinwire.checkpoints._files import is_intact, read_file, write_file
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.errors import InputError
+from thinwire.loop.runtime.frozen import listed
 from thinwire.run.serve.protocol import ProtocolError
-from thinwire.runtime.frozen import listed
 from thinwire.units import format_size
 
 MAX_SENT = 32 * 10**6

@@ -45,13 +45,13 @@ from thinwire.loop.interface import (
     steps_of,
     tell_epoch,
 )
+from thinwire.loop.runtime import Runner
+from thinwire.loop.runtime.frozen import listed
 from thinwire.run.serve.client import Client, without_samples
 from thinwire.run.serve.facts import clipping_in_progress, group_facts, schedule_facts
 from thinwire.run.serve.link import RunOver
 from thinwire.run.serve.outliers import Outlier, Update, UsualSize, gradient_norm, norm
 from thinwire.run.serve.protocol import DIVERGED, ENDLESS, Draw, Poll
-from thinwire.runtime import Runner
-from thinwire.runtime.frozen import listed
 from thinwire.seeds import seed_for
 from thinwire.tasks.fingerprint import data_fingerprint, sample_digest
 

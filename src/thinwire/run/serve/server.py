@@ -26,6 +26,7 @@ from thinwire._base.flat import is_finite
 from thinwire._base.system.files import replace
 from thinwire.checkpoints._files import is_intact, read_file, write_file
 from thinwire.errors import InputError, NonFiniteError, ThinwireError
+from thinwire.loop.runtime.frozen import listed
 from thinwire.run.experiment import MAX_STEP_LINES
 from thinwire.run.serve.center import ShardCenter
 from thinwire.run.serve.facts import differences, may_change
@@ -37,7 +38,6 @@ from thinwire.run.serve.protocol import ENDLESS, Offer
 from thinwire.run.serve.sessions import Sessions
 from thinwire.run.serve.shard import MAX_WORKERS, Shard
 from thinwire.run.serve.status import Status
-from thinwire.runtime.frozen import listed
 from thinwire.wire._invitations.address import Address
 from thinwire.wire._invitations.invited import Inviter
 from thinwire.wire._invitations.listener import Listener

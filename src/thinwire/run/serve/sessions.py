@@ -6,6 +6,7 @@ import contextlib
 import socket
 import ssl
 
+from thinwire.loop.runtime.frozen import listed
 from thinwire.run.serve.connection import Connection
 from thinwire.run.serve.frozen import FrozenStore
 from thinwire.run.serve.handshake import accept
@@ -27,7 +28,6 @@ from thinwire.run.serve.protocol import (
     printable,
 )
 from thinwire.run.serve.shard import Session, Shard
-from thinwire.runtime.frozen import listed
 from thinwire.wire._invitations.address import Address
 from thinwire.wire._invitations.invited import Inviter, Purpose
 from thinwire.wire._invitations.listener import Listener, hang_up

@@ -3,7 +3,7 @@
     model.pt         a plain state dict: the model that all ranks share, without frozen weights
     optimizer.pt     the optimizers, where the method keeps all ranks equal
     rank-R-of-P.pt   method state and buffers; local weights and optimizers where ranks differ
-    frozen.pt        see `thinwire.runtime.frozen`
+    frozen.pt        see `thinwire.loop.runtime.frozen`
 
 Several models are stored as the entries of an `nn.ModuleList` would be.
 """
@@ -22,9 +22,9 @@ from thinwire.checkpoints import Found, Store, merged
 from thinwire.checkpoints._files import as_state_dict
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.errors import InputError
+from thinwire.loop.runtime.frozen import parameters_of, unwrapped
+from thinwire.loop.runtime.runner import MethodState, Runner, Snapshot
 from thinwire.methods import Method
-from thinwire.runtime.frozen import parameters_of, unwrapped
-from thinwire.runtime.runner import MethodState, Runner, Snapshot
 
 IMPLEMENTATION = ("fused", "foreach", "capturable")
 """Optimizer settings that depend on the device: each rank keeps its own."""

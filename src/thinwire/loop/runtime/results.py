@@ -5,9 +5,9 @@ from __future__ import annotations
 import msgspec
 
 from thinwire.energy.ranks import Reading
+from thinwire.loop.runtime.control import gather
 from thinwire.report.record import Line, MeanLoss, Values
 from thinwire.report.writer import RunWriter, Totals
-from thinwire.runtime.control import gather
 from thinwire.wire.base import Comm
 
 

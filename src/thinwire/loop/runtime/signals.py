@@ -18,7 +18,7 @@ from typing import Any
 
 from thinwire._base.observing import tell
 from thinwire.errors import ThinwireError
-from thinwire.runtime.control import packed, unpacked
+from thinwire.loop.runtime.control import packed, unpacked
 from thinwire.wire._stop import defer_sigterm
 from thinwire.wire.base import ANY, Comm
 

@@ -13,8 +13,8 @@ from torch import nn
 
 from thinwire._base.fibers import Fiber
 from thinwire._base.flat import Flat
+from thinwire.loop.runtime.frozen import FrozenWeights
 from thinwire.methods import Method
-from thinwire.runtime.frozen import FrozenWeights
 from thinwire.wire.base import Comm
 from thinwire.worker import Body, Group, Worker
 from thinwire.worker.parts import Samples
