@@ -64,7 +64,11 @@ LIBRARIES = (
     ),
     *("thinwire.compress._numba", "thinwire.loop", "thinwire.testing.processes", "pytest"),
     *("thinwire.run._unedited.rank", "thinwire.hosts.first", "thinwire.hosts.joiner"),
-    *("thinwire._backend.group", "thinwire.compress._numba_changes", "torch.utils.flop_counter"),
+    *(
+        "thinwire.collectives._backend.group",
+        "thinwire.compress._numba_changes",
+        "torch.utils.flop_counter",
+    ),
     *("networkx", "cryptography.x509", "safetensors.torch", "safetensors.numpy"),
 )
 FRAMEWORKS = ("peft", "peft.tuners.lora.bnb", "torchmetrics", "datasets")

@@ -16,9 +16,9 @@ from datetime import timedelta
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-from thinwire._backend.frameworks import adapt_frameworks
 from thinwire._base.importing import when_imported
 from thinwire._base.patching import patch
+from thinwire.collectives._backend.frameworks import adapt_frameworks
 from thinwire.errors import InputError, ThinwireError
 
 if TYPE_CHECKING:
@@ -158,7 +158,7 @@ def _start_wire(call: _Call, meeting: Meeting) -> Any:
     from thinwire.wire.backend_choice import BACKEND
 
     try:
-        from thinwire._backend.group import use_wire
+        from thinwire.collectives._backend.group import use_wire
 
         use_wire(meeting)
         return call()

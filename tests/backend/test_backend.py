@@ -15,8 +15,8 @@ import torch.distributed as dist
 from simulated_card import needs_card, simulate_card
 from torch.nn.parallel import DistributedDataParallel
 
-from thinwire._backend import call
-from thinwire._backend.connections import METER
+from thinwire.collectives._backend import call
+from thinwire.collectives._backend.connections import METER
 from thinwire.errors import DeadlineError, InputError, PeerDiedError, PeerFinishedError
 from thinwire.testing.processes import Ended, run_processes
 from thinwire.wire.sockets import connect

@@ -55,7 +55,7 @@ def test_a_function_that_atexit_got_first_may_use_the_group():
 @pytest.mark.parametrize("last_line", ["", "dist.destroy_process_group()"])
 def test_open_receives_and_daemon_threads_dont_hold_the_end_up(last_line):
     script = f"""
-        from thinwire._backend.connections import _open
+        from thinwire.collectives._backend.connections import _open
 
         groups = [dist.new_group(), dist.new_group()]
         dist.irecv(torch.ones(1), 1 - rank, tag=1).get_future()

@@ -9,7 +9,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from thinwire._backend import estimates
+from thinwire.collectives._backend import estimates
 from thinwire.collectives._surviving import SurvivingSum
 from thinwire.errors import PeerDiedError
 from thinwire.loop.runtime.control import share

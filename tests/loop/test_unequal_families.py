@@ -17,7 +17,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 from unequal_ranks import Rows, unequal, wrapped
 
 import thinwire as tw
-from thinwire._backend.estimates import repeating_for_lost
+from thinwire.collectives._backend.estimates import repeating_for_lost
 from thinwire.testing.processes import run_processes
 from thinwire.wire._lost import Decider, allow_lost_hosts
 

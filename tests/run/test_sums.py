@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 from unequal_ranks import Rows, unequal, wrapped
 
 import thinwire as tw
-from thinwire._backend.estimates import repeating_for_lost
+from thinwire.collectives._backend.estimates import repeating_for_lost
 from thinwire.errors import PeerDiedError
 from thinwire.run._unedited._evaluations import Evaluations
 from thinwire.run._unedited._sums import Sums

@@ -15,10 +15,10 @@ from typing import Any, Protocol
 
 import torch
 
-from thinwire._backend.estimates import current_stand_in, refuse, repeating_for_lost
 from thinwire._base.importing import when_imported
 from thinwire._base.patching import patch
 from thinwire._base.torch_internals import tree_leaves
+from thinwire.collectives._backend.estimates import current_stand_in, refuse, repeating_for_lost
 
 _num_trainers = 0
 

@@ -13,9 +13,9 @@ from typing import Any
 
 import torch
 
-from thinwire._backend.estimates import Repeats, current_stand_in, repeating_for_lost
 from thinwire._base.patching import patch
 from thinwire._base.torch_internals import may_be_compiled, tree_leaves, tree_map_only
+from thinwire.collectives._backend.estimates import Repeats, current_stand_in, repeating_for_lost
 from thinwire.integrations.transformers._internals import wrap, wrap_step
 from thinwire.loop.interface import (
     AbstractHook,

@@ -9,9 +9,9 @@ from typing import Any
 
 import torch
 
-from thinwire._backend.estimates import refuse, repeating_for_lost
 from thinwire._base.patching import patch, substitute
 from thinwire._base.torch_internals import tree_map_only
+from thinwire.collectives._backend.estimates import refuse, repeating_for_lost
 from thinwire.integrations._partial_metrics import in_trainer
 from thinwire.wire._lost import lost_hosts_are_allowed
 

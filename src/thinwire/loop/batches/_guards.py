@@ -18,8 +18,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils.data import BatchSampler, DistributedSampler
 
-from thinwire._backend.estimates import repeating_for_lost
 from thinwire._base.torch_internals import SCRIPTED, may_be_compiled, tree_leaves
+from thinwire.collectives._backend.estimates import repeating_for_lost
 from thinwire.loop.base._frames import is_installed, variables_of
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._model_hooks import add_forward_pre_hook

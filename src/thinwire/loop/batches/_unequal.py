@@ -27,11 +27,11 @@ from typing import Any, cast
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from thinwire._backend import estimates
 from thinwire._base.fibers import inside_backward
 from thinwire._base.observing import tell
 from thinwire._base.parts import Parts
 from thinwire._base.torch_internals import inside_join, tree_leaves, tree_map_only
+from thinwire.collectives._backend import estimates
 from thinwire.loop.base._place import rank, size
 from thinwire.loop.batches._balancer import Balancer, Policy
 from thinwire.loop.batches._coupling import couples_samples

@@ -17,9 +17,9 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from thinwire._backend.estimates import gather_objects, repeating_for_lost
 from thinwire._base.files import replacing
 from thinwire._base.observing import explain, tell
+from thinwire.collectives._backend.estimates import gather_objects, repeating_for_lost
 from thinwire.loop.base._equalize import (
     PIECE,
     PROGRESS_EVERY,

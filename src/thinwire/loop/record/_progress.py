@@ -18,10 +18,10 @@ from typing import Any
 import msgspec
 import torch
 
-from thinwire._backend.connections import METER
 from thinwire._base import clock, live_line, log
 from thinwire._base.observing import explain, tell
 from thinwire._base.printing import printable
+from thinwire.collectives._backend.connections import METER
 from thinwire.loop.base._links import time_all_reduce
 from thinwire.loop.launch import Ending, current_launch
 from thinwire.loop.observer._calls import Collective

@@ -13,8 +13,8 @@ from typing import Any
 
 from torch import nn
 
-from thinwire._backend.estimates import refuse
 from thinwire._base.torch_internals import loader_parts
+from thinwire.collectives._backend.estimates import refuse
 from thinwire.integrations._partial_metrics import is_in_trainer
 from thinwire.loop import rank
 from thinwire.loop.interface import Forward, Listener, holds_rank, may_train, observer

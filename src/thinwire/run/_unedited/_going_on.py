@@ -12,9 +12,9 @@ import threading
 import time
 from dataclasses import dataclass, field
 
-from thinwire._backend.group import WireGroup
 from thinwire._base import pauses
 from thinwire._base.observing import tell
+from thinwire.collectives._backend.group import WireGroup
 from thinwire.integrations._partial_metrics import leave_lost_ranks_out
 from thinwire.loop import rank, size
 from thinwire.loop.interface import (

@@ -23,9 +23,9 @@ from typing import Any, NamedTuple
 
 import torch
 
-from thinwire._backend import estimates
-from thinwire._backend.estimates import GATHER, Parts, Repeats, StandIn
 from thinwire._base.ring import Ring
+from thinwire.collectives._backend import estimates
+from thinwire.collectives._backend.estimates import GATHER, Parts, Repeats, StandIn
 from thinwire.loop.interface import (
     AbstractHook,
     Collective,

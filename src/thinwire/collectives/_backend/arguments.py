@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 import torch
 from torch.distributed import ReduceOp
 
-from thinwire._backend.errors import UnsupportedError
+from thinwire.collectives._backend.errors import UnsupportedError
 
 Result = TypeVar("Result")
 Tensors = Sequence[torch.Tensor]

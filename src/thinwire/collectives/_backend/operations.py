@@ -13,9 +13,9 @@ from collections.abc import Callable, Mapping, Sequence
 import torch
 
 from thinwire import collectives, errors
-from thinwire._backend.errors import DeadlineError, InputError
-from thinwire._backend.estimates import GATHER, Parts, missing, refuse
-from thinwire._backend.members import Members
+from thinwire.collectives._backend.errors import DeadlineError, InputError
+from thinwire.collectives._backend.estimates import GATHER, Parts, missing, refuse
+from thinwire.collectives._backend.members import Members
 from thinwire.collectives._moves import take
 from thinwire.wire.packet import DTYPES, Packet
 

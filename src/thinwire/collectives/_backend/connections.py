@@ -15,8 +15,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from thinwire._backend.copier import Copier
 from thinwire._base.patching import Patch, patch
+from thinwire.collectives._backend.copier import Copier
 from thinwire.errors import ThinwireError
 from thinwire.wire.meter import Meter
 from thinwire.wire.rendezvous import Meeting

@@ -22,12 +22,17 @@ from typing import cast
 import torch
 
 from thinwire import errors
-from thinwire._backend import tensors
-from thinwire._backend.connections import Connections
-from thinwire._backend.errors import BackendError, DeadlineError, PeerFinishedError, for_script
-from thinwire._backend.estimates import current_stand_in
-from thinwire._backend.members import Members
 from thinwire._base.fibers import inside_backward
+from thinwire.collectives._backend import tensors
+from thinwire.collectives._backend.connections import Connections
+from thinwire.collectives._backend.errors import (
+    BackendError,
+    DeadlineError,
+    PeerFinishedError,
+    for_script,
+)
+from thinwire.collectives._backend.estimates import current_stand_in
+from thinwire.collectives._backend.members import Members
 from thinwire.wire.base import Comm, Posted, Task
 from thinwire.wire.sockets import SocketComm
 from thinwire.wire.staging import on_accelerator

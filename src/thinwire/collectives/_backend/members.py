@@ -6,8 +6,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TypeVar, cast
 
-from thinwire._backend.errors import DeadlineError
-from thinwire._backend.estimates import StandIn, refuse
+from thinwire.collectives._backend.errors import DeadlineError
+from thinwire.collectives._backend.estimates import StandIn, refuse
 from thinwire.wire._survivors import among_survivors, lost_ranks, post_to_all
 from thinwire.wire._waiting import whole_package_waits
 from thinwire.wire.among import Among

@@ -13,10 +13,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from thinwire._backend.call import Call
-from thinwire._backend.errors import UnsupportedError, for_script
 from thinwire._base.fibers import inside_backward
 from thinwire._base.patching import patch
+from thinwire.collectives._backend.call import Call
+from thinwire.collectives._backend.errors import UnsupportedError, for_script
 
 
 class Work(dist.Work):

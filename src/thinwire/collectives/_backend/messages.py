@@ -15,11 +15,11 @@ from collections.abc import Callable, Mapping, Sequence
 import msgspec
 import torch
 
-from thinwire._backend.call import Call
-from thinwire._backend.errors import InputError
-from thinwire._backend.estimates import refuse
-from thinwire._backend.members import Members
-from thinwire._backend.operations import as_packet, collect_from_all
+from thinwire.collectives._backend.call import Call
+from thinwire.collectives._backend.errors import InputError
+from thinwire.collectives._backend.estimates import refuse
+from thinwire.collectives._backend.members import Members
+from thinwire.collectives._backend.operations import as_packet, collect_from_all
 from thinwire.wire.packet import Packet
 
 _TAG = "send"

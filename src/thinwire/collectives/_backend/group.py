@@ -21,17 +21,31 @@ from typing import Any, NoReturn
 import torch
 import torch.distributed as dist
 
-from thinwire._backend import messages, operations
-from thinwire._backend.arguments import Options, Tensors, dense, listed, nested, one, takes
-from thinwire._backend.call import Call, Program
-from thinwire._backend.connections import Connections
-from thinwire._backend.errors import InputError, UnsupportedError
-from thinwire._backend.estimates import GATHER
-from thinwire._backend.members import Members
-from thinwire._backend.messages import Messages, series_of
-from thinwire._backend.operations import REDUCTIONS, collect, completed, exchange, reduced
-from thinwire._backend.tensors import overlap, spans
-from thinwire._backend.work import Work, keep_works_of_reducers
+from thinwire.collectives._backend import messages, operations
+from thinwire.collectives._backend.arguments import (
+    Options,
+    Tensors,
+    dense,
+    listed,
+    nested,
+    one,
+    takes,
+)
+from thinwire.collectives._backend.call import Call, Program
+from thinwire.collectives._backend.connections import Connections
+from thinwire.collectives._backend.errors import InputError, UnsupportedError
+from thinwire.collectives._backend.estimates import GATHER
+from thinwire.collectives._backend.members import Members
+from thinwire.collectives._backend.messages import Messages, series_of
+from thinwire.collectives._backend.operations import (
+    REDUCTIONS,
+    collect,
+    completed,
+    exchange,
+    reduced,
+)
+from thinwire.collectives._backend.tensors import overlap, spans
+from thinwire.collectives._backend.work import Work, keep_works_of_reducers
 from thinwire.wire.backend_choice import WIRE, device_without_backend
 from thinwire.wire.packet import DTYPES
 from thinwire.wire.rendezvous import Meeting
