@@ -24,7 +24,7 @@ from torch import nn
 
 from thinwire._base.allocator import keep_freed_memory
 from thinwire._base.operations import FlopCount
-from thinwire.measure.kernels import measure_operations
+from thinwire.planner.measure.kernels import measure_operations
 
 REPEATS = 3
 Loss = Callable[[Any], torch.Tensor]

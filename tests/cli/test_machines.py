@@ -9,9 +9,9 @@ import sys
 
 import pytest
 
-from thinwire.measure import doctor
-from thinwire.measure.group import start_processes
-from thinwire.measure.results import Examination, Finding
+from thinwire.planner.measure import doctor
+from thinwire.planner.measure.group import start_processes
+from thinwire.planner.measure.results import Examination, Finding
 
 MOONS = "thinwire.testing.toys:Moons"
 HOSTS = '[[hosts]]\nname = "alice"\n[[hosts]]\nname = "bob"\naddress = "10.0.0.2"\n'

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from thinwire.cluster import load_cluster
-from thinwire.measure import probe as probes
 from thinwire.models import load_layer_times
+from thinwire.planner.measure import probe as probes
 
 
 @pytest.fixture(autouse=True)
@@ -28,7 +28,7 @@ def quickly(monkeypatch) -> None:
         return whole(dataclasses.replace(request, compute=0.05, kernels=0.05), files)
 
     monkeypatch.setattr(probes, "probe", probe)
-    monkeypatch.setattr("thinwire.measure.kernels._BLOCK", 1e-9)
+    monkeypatch.setattr("thinwire.planner.measure.kernels._BLOCK", 1e-9)
 
 
 @pytest.mark.slow
@@ -91,7 +91,7 @@ def test_processes_within_torchrun_are_refused(thinwire, monkeypatch):
 
 TINY = """
 import torch
-from thinwire.measure import compute, kernels
+from thinwire.planner.measure import compute, kernels
 
 compute.measure_kernels = compute.measure_operations = lambda *_: {}
 kernels._MAX_REPEATS = 3

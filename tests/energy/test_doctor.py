@@ -2,7 +2,7 @@
 
 import sys
 
-from thinwire.measure import host
+from thinwire.planner.measure import host
 
 
 def state(monkeypatch, tmp_path):

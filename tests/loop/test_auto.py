@@ -19,9 +19,9 @@ from thinwire.loop.core import _timing
 from thinwire.loop.core._running import running
 from thinwire.loop.core._timing import StepTimer
 from thinwire.loop.data._timing import LoadingClock
-from thinwire.measure.host import memory_facts
 from thinwire.methods import SSGD, Continuous
 from thinwire.planner import quick_cluster
+from thinwire.planner.measure.host import memory_facts
 from thinwire.report import read_record
 from thinwire.testing.processes import run_processes
 from thinwire.wire.meter import Meter

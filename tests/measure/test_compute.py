@@ -10,15 +10,15 @@ import torch
 
 from thinwire._base.passes import KERNELS, code_bytes, merge_bytes
 from thinwire.errors import InputError
-from thinwire.measure import clock as clocks
-from thinwire.measure import compute, kernels
-from thinwire.measure.compute import ComputeMeter
-from thinwire.measure.kernels import measure_kernels
-from thinwire.measure.request import Request
-from thinwire.measure.results import (
+from thinwire.planner.measure import clock as clocks
+from thinwire.planner.measure import compute, kernels
+from thinwire.planner.measure.compute import ComputeMeter
+from thinwire.planner.measure.kernels import measure_kernels
+from thinwire.planner.measure.request import Request
+from thinwire.planner.measure.results import (
     Computing,
 )
-from thinwire.measure.steps import StepTimer, model_subject, run_step, task_subject
+from thinwire.planner.measure.steps import StepTimer, model_subject, run_step, task_subject
 
 
 def timed(model: str, batch: int, seconds: float) -> Computing:
@@ -43,7 +43,7 @@ def test_steps_are_timed_and_every_tensor_has_its_moments():
 def test_a_tasks_step_includes_the_overhead_of_the_runs_loop(monkeypatch):
     subject = task_subject("digits", None, 8)
     assert run_step(subject.task, 8, 5, time.perf_counter) > 0
-    monkeypatch.setattr("thinwire.measure.steps.run_step", lambda *_: 9.0)
+    monkeypatch.setattr("thinwire.planner.measure.steps.run_step", lambda *_: 9.0)
     timer = StepTimer(subject)
     timer.run(0.0)
     found = timer.result()

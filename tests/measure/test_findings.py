@@ -8,9 +8,9 @@ import msgspec
 import pytest
 from rich.console import Console
 
-from thinwire.measure.doctor import show, write_json
-from thinwire.measure.findings import find_all
-from thinwire.measure.results import (
+from thinwire.planner.measure.doctor import show, write_json
+from thinwire.planner.measure.findings import find_all
+from thinwire.planner.measure.results import (
     Examination,
     Facts,
     Finding,

@@ -13,10 +13,12 @@ import torch
 from thinwire._base.passes import KERNELS
 from thinwire.cluster import Cluster, Link, Node, Site, cluster_from_toml, load_cluster
 from thinwire.errors import ThinwireError
-from thinwire.measure.fit import Fitted, commented, fit
-from thinwire.measure.links import flow_of, ramp_of
-from thinwire.measure.probe import Files, refusal_of, show
-from thinwire.measure.results import (
+from thinwire.models import LayerTimes
+from thinwire.planner import make_workload, plan
+from thinwire.planner.measure.fit import Fitted, commented, fit
+from thinwire.planner.measure.links import flow_of, ramp_of
+from thinwire.planner.measure.probe import Files, refusal_of, show
+from thinwire.planner.measure.results import (
     AllToAll,
     Computing,
     Facts,
@@ -30,9 +32,7 @@ from thinwire.measure.results import (
     drift_of,
     spread_of,
 )
-from thinwire.measure.sharing import Capacities, find_capacities, near_and_far, shares
-from thinwire.models import LayerTimes
-from thinwire.planner import make_workload, plan
+from thinwire.planner.measure.sharing import Capacities, find_capacities, near_and_far, shares
 from thinwire.planner.workload import cautions
 from thinwire.wire import ANY, Comm, Packet
 from thinwire.wire.virtual import World

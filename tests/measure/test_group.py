@@ -9,8 +9,8 @@ import pytest
 from torch.distributed import HashStore
 
 from thinwire.errors import RendezvousError
-from thinwire.measure import group as groups
-from thinwire.measure.group import Group, Interrupted, Watchdog
+from thinwire.planner.measure import group as groups
+from thinwire.planner.measure.group import Group, Interrupted, Watchdog
 from thinwire.wire._generation import Notes
 from thinwire.wire.rendezvous import Place
 

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from thinwire.measure import host
-from thinwire.measure.results import (
+from thinwire.planner.measure import host
+from thinwire.planner.measure.results import (
     Lookup,
     MeterState,
 )

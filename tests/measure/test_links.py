@@ -12,8 +12,8 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from thinwire.measure import links
-from thinwire.measure.links import LinkMeter, WireLimits, rounds
+from thinwire.planner.measure import links
+from thinwire.planner.measure.links import LinkMeter, WireLimits, rounds
 from thinwire.wire.keys import Keys
 
 SHORT = SimpleNamespace(connect=1.0, stream=0.05, pair=0.3)

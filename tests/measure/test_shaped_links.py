@@ -26,10 +26,10 @@ PAYLOAD = 1448 / 1514
 PROGRAM = """
 import sys
 from pathlib import Path
-from thinwire.measure import compute
-from thinwire.measure.probe import Files, probe
-from thinwire.measure.request import Request
-from thinwire.measure.links import WireLimits
+from thinwire.planner.measure import compute
+from thinwire.planner.measure.probe import Files, probe
+from thinwire.planner.measure.request import Request
+from thinwire.planner.measure.links import WireLimits
 
 compute.measure_kernels = lambda *_: ()
 out = Path(sys.argv[1])

@@ -8,12 +8,12 @@ import msgspec
 import pytest
 
 from thinwire.errors import InputError, RendezvousError
-from thinwire.measure import compute, doctor, kernels
-from thinwire.measure import group as groups
-from thinwire.measure.fit import fit
-from thinwire.measure.links import LinkMeter, WireLimits
-from thinwire.measure.request import Request
-from thinwire.measure.survey import Watcher, survey
+from thinwire.planner.measure import compute, doctor, kernels
+from thinwire.planner.measure import group as groups
+from thinwire.planner.measure.fit import fit
+from thinwire.planner.measure.links import LinkMeter, WireLimits
+from thinwire.planner.measure.request import Request
+from thinwire.planner.measure.survey import Watcher, survey
 from thinwire.testing.processes import run_processes
 
 MOONS = "thinwire.testing.toys:Moons"

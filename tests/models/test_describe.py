@@ -10,9 +10,9 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from thinwire.errors import InputError
-from thinwire.measure.steps import model_subject
 from thinwire.models import ModelTable, describe
 from thinwire.models.bert import Bert
+from thinwire.planner.measure.steps import model_subject
 from thinwire.tasks.models import digits_cnn
 
 

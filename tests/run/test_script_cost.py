@@ -12,7 +12,7 @@ from thinwire._base.operations import FlopCount
 from thinwire._base.passes import OPERATIONS
 from thinwire.cluster import cluster_from_toml, cluster_to_toml
 from thinwire.errors import InputError
-from thinwire.measure.kernels import measure_operations
+from thinwire.planner.measure.kernels import measure_operations
 from thinwire.report import read_record
 
 # A product of the script takes one second. The second node counts it twice.

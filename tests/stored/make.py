@@ -19,8 +19,8 @@ import torch
 from torch import nn
 
 import thinwire as tw
-from thinwire.measure.fit import commented, fit
 from thinwire.models.times import layers_beside
+from thinwire.planner.measure.fit import commented, fit
 from thinwire.testing.processes import run_processes
 
 METHODS: list[tuple[str, dict[str, Any]]] = [

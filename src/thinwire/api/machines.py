@@ -8,11 +8,11 @@ from typing import Any
 
 from thinwire._base.forks import without_processes
 from thinwire.errors import InputError
-from thinwire.measure import probe as probes
-from thinwire.measure.group import start_processes
-from thinwire.measure.links import WireLimits
-from thinwire.measure.request import Request
 from thinwire.models.times import layers_beside
+from thinwire.planner.measure import probe as probes
+from thinwire.planner.measure.group import start_processes
+from thinwire.planner.measure.links import WireLimits
+from thinwire.planner.measure.request import Request
 
 
 def probe(

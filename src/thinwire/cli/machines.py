@@ -79,7 +79,7 @@ def doctor(
     check_output("--json", json_, "doctor")
     from thinwire.api._doctor.command import examine_machines, examine_share
     from thinwire.api.machines import run_in_processes
-    from thinwire.measure.doctor import Request
+    from thinwire.planner.measure.doctor import Request
 
     request = Request(
         task=task,
@@ -225,7 +225,7 @@ def probe(
 
 def _exit(code: int, force: bool = False) -> int:
     """Exit at once if a step still runs in a thread: torch aborts when Python shuts down then."""
-    from thinwire.measure.host import stuck
+    from thinwire.planner.measure.host import stuck
 
     if force or stuck():
         sys.stdout.flush()

@@ -9,9 +9,9 @@ from thinwire._base.printing import page
 from thinwire.api._doctor.needs import Section, examine_needs
 from thinwire.api._doctor.ranks import examine_ranks
 from thinwire.errors import InputError
-from thinwire.measure import doctor
-from thinwire.measure.output import print_line, save_json
-from thinwire.measure.results import Finding
+from thinwire.planner.measure import doctor
+from thinwire.planner.measure.output import print_line, save_json
+from thinwire.planner.measure.results import Finding
 
 
 def examine_machines(request: doctor.Request, json: Path | None) -> int:

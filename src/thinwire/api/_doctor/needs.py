@@ -19,7 +19,7 @@ from thinwire.errors import ThinwireError
 from thinwire.hosts._cards import Device, all_cards, unused_gpu_line, why_no_gpu
 from thinwire.hosts._meeting.lobby import Lobby
 from thinwire.hosts._version import code_version
-from thinwire.measure.results import Finding
+from thinwire.planner.measure.results import Finding
 from thinwire.share._memory.heap import new_region
 from thinwire.units import format_size
 from thinwire.wire._invitations.invitation import Kind

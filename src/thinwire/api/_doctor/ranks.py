@@ -13,7 +13,7 @@ from thinwire.api._doctor.needs import Section
 from thinwire.api._doctor.runs import RunError, run_two_ranks
 from thinwire.compress._native import load_all
 from thinwire.errors import InputError
-from thinwire.measure.results import Finding
+from thinwire.planner.measure.results import Finding
 
 _WEIGHT = -1.5
 """What `ddp_script.py` must end with."""

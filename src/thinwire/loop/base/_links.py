@@ -10,7 +10,7 @@ from typing import NamedTuple
 import torch
 
 from thinwire import collectives
-from thinwire.measure.host import memory_facts
+from thinwire.planner.measure.host import memory_facts
 from thinwire.wire.base import Comm, Work
 from thinwire.wire.hosts import levels_of, ranks_by_host
 

@@ -39,8 +39,8 @@ from thinwire.errors import InputError, ThinwireError
 from thinwire.loop.runtime.control import share
 from thinwire.loop.runtime.frozen import frozen_digests, listed, note_origin, replaceable
 from thinwire.loop.runtime.results import RankResult, gather_results
-from thinwire.measure.group import start_processes as start_ranks
 from thinwire.methods.harm import Cautions
+from thinwire.planner.measure.group import start_processes as start_ranks
 from thinwire.planner.workload import cautions, measured_beside, model_of
 from thinwire.report import RunView, render
 from thinwire.report.heading import header

@@ -7,10 +7,10 @@ from pathlib import Path
 
 from thinwire.bench import read_card
 from thinwire.errors import InputError
-from thinwire.measure.host import with_timeout
-from thinwire.measure.links import WireLimits
-from thinwire.measure.results import Computing, Kernel, spread_of
-from thinwire.measure.steps import Subject, model_subject, step_subject, task_subject
+from thinwire.planner.measure.host import with_timeout
+from thinwire.planner.measure.links import WireLimits
+from thinwire.planner.measure.results import Computing, Kernel, spread_of
+from thinwire.planner.measure.steps import Subject, model_subject, step_subject, task_subject
 from thinwire.planner.workload import model_of
 
 

@@ -9,7 +9,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from thinwire.measure.results import Examination, Facts, Finding, Level, Pair, StepTime
+from thinwire.planner.measure.results import Examination, Facts, Finding, Level, Pair, StepTime
 from thinwire.units import format_rate, format_size, format_time
 from thinwire.wire._address import HOW_TO_CHOOSE, PORTS, is_loopback
 

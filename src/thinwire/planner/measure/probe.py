@@ -14,11 +14,11 @@ from thinwire._base.outputs import check_output
 from thinwire._base.printing import page, progress
 from thinwire._base.progress import shown
 from thinwire.errors import InputError, ThinwireError
-from thinwire.measure.fit import Fitted, cautions, commented, fit
-from thinwire.measure.output import json_text, or_none, print_line, print_pairs, print_rows
-from thinwire.measure.request import Request
-from thinwire.measure.results import Survey, Wire
-from thinwire.measure.survey import Watcher, survey
+from thinwire.planner.measure.fit import Fitted, cautions, commented, fit
+from thinwire.planner.measure.output import json_text, or_none, print_line, print_pairs, print_rows
+from thinwire.planner.measure.request import Request
+from thinwire.planner.measure.results import Survey, Wire
+from thinwire.planner.measure.survey import Watcher, survey
 from thinwire.units import format_compute, format_rate, format_time
 from thinwire.wire.rendezvous import place_from_environment
 

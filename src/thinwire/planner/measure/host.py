@@ -27,7 +27,7 @@ from thinwire._base.system.sockets import reuse_address
 from thinwire._version import __version__
 from thinwire.energy.nvml import nvml_sources
 from thinwire.errors import RendezvousError
-from thinwire.measure.results import Facts, Interface, Lookup, MeterState
+from thinwire.planner.measure.results import Facts, Interface, Lookup, MeterState
 from thinwire.wire._address import (
     PORTS,
     choose_address,

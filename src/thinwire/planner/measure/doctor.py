@@ -13,13 +13,13 @@ from rich.text import Text
 
 from thinwire._base.printing import page
 from thinwire.errors import RendezvousError
-from thinwire.measure.findings import find_all
-from thinwire.measure.host import gather_facts
-from thinwire.measure.links import WireLimits
-from thinwire.measure.output import or_none, print_line, print_pairs, print_rows, save_json
-from thinwire.measure.request import Request as SurveyRequest
-from thinwire.measure.results import Examination, Facts, Finding, Pair, StepTime, Survey
-from thinwire.measure.survey import Watcher, survey, why_unreachable
+from thinwire.planner.measure.findings import find_all
+from thinwire.planner.measure.host import gather_facts
+from thinwire.planner.measure.links import WireLimits
+from thinwire.planner.measure.output import or_none, print_line, print_pairs, print_rows, save_json
+from thinwire.planner.measure.request import Request as SurveyRequest
+from thinwire.planner.measure.results import Examination, Facts, Finding, Pair, StepTime, Survey
+from thinwire.planner.measure.survey import Watcher, survey, why_unreachable
 from thinwire.units import format_rate, format_size, format_time
 from thinwire.wire.rendezvous import place_from_environment
 

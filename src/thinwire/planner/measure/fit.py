@@ -13,10 +13,10 @@ from thinwire._base.toml_text import toml_text
 from thinwire.cluster import Cluster, Link, Node, Site, cluster_from_toml
 from thinwire.cluster._write import cluster_values
 from thinwire.errors import ThinwireError
-from thinwire.measure.results import Computing, Spread, Survey
-from thinwire.measure.sharing import Capacities, Edge, find_capacities
 from thinwire.models import LayerTimes, NodeTimes, TimedTensor
 from thinwire.planner.machines import ASSUMED_LATENCY
+from thinwire.planner.measure.results import Computing, Spread, Survey
+from thinwire.planner.measure.sharing import Capacities, Edge, find_capacities
 from thinwire.units import format_rate, format_size, format_time
 
 _Key = tuple[str, str, str]

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from thinwire._base.system.sockets import reset_at_close
 from thinwire.errors import ThinwireError
-from thinwire.measure.results import AllToAll, Flow, Spread, Wire, spread_of
+from thinwire.planner.measure.results import AllToAll, Flow, Spread, Wire, spread_of
 from thinwire.wire._address import HOW_TO_CHOOSE, dial, listen
 from thinwire.wire._channel import tune
 from thinwire.wire._task import Run

@@ -14,12 +14,12 @@ import msgspec
 from msgspec.structs import replace
 
 from thinwire.errors import InputError, RendezvousError
-from thinwire.measure.compute import ComputeMeter
-from thinwire.measure.group import Group, Interrupted, Watchdog
-from thinwire.measure.host import gather_facts
-from thinwire.measure.links import MARGIN, Contact, LinkMeter, ramp_of, rounds
-from thinwire.measure.request import Request
-from thinwire.measure.results import AllToAll, Computing, Facts, Survey, Wire
+from thinwire.planner.measure.compute import ComputeMeter
+from thinwire.planner.measure.group import Group, Interrupted, Watchdog
+from thinwire.planner.measure.host import gather_facts
+from thinwire.planner.measure.links import MARGIN, Contact, LinkMeter, ramp_of, rounds
+from thinwire.planner.measure.request import Request
+from thinwire.planner.measure.results import AllToAll, Computing, Facts, Survey, Wire
 from thinwire.wire._address import ANY_PORT, is_loopback, listen
 from thinwire.wire._generation import Notes
 from thinwire.wire.process_group import failed_calls, gloo_address

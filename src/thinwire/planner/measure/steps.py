@@ -15,11 +15,11 @@ from torch import nn
 from thinwire._base.flat import Flat
 from thinwire._base.torch_internals import tree_leaves
 from thinwire.errors import InputError
-from thinwire.measure.clock import Clock, clock_of, waited_for_cores
-from thinwire.measure.results import Computing, drift_of, spread_of
 from thinwire.methods import build_method
 from thinwire.models import describe
 from thinwire.models._subject import Sizes, runnable, subject_of
+from thinwire.planner.measure.clock import Clock, clock_of, waited_for_cores
+from thinwire.planner.measure.results import Computing, drift_of, spread_of
 from thinwire.planner.workload import model_of
 from thinwire.tasks import Task, load_task
 from thinwire.tasks.table import import_named

@@ -9,12 +9,12 @@ from msgspec.structs import replace
 
 from thinwire._base.cores import has_own_cores, num_processors, threads_per_process
 from thinwire.errors import ThinwireError
-from thinwire.measure.clock import wait_for_cores
-from thinwire.measure.host import with_timeout
-from thinwire.measure.kernels import measure_kernels, measure_memory, measure_operations
-from thinwire.measure.request import Request
-from thinwire.measure.results import Computing, Kernel
-from thinwire.measure.steps import StepTimer, Subject
+from thinwire.planner.measure.clock import wait_for_cores
+from thinwire.planner.measure.host import with_timeout
+from thinwire.planner.measure.kernels import measure_kernels, measure_memory, measure_operations
+from thinwire.planner.measure.request import Request
+from thinwire.planner.measure.results import Computing, Kernel
+from thinwire.planner.measure.steps import StepTimer, Subject
 
 
 class ComputeMeter:

@@ -43,8 +43,8 @@ from thinwire.compress.cost import (
 from thinwire.compress.fused import accumulate_above
 from thinwire.compress.indices import decode_indices, encode_indices
 from thinwire.compress.powersgd import left, orthogonalise, product, right
-from thinwire.measure.clock import clock_of
-from thinwire.measure.results import Kernel, spread_of
+from thinwire.planner.measure.clock import clock_of
+from thinwire.planner.measure.results import Kernel, spread_of
 from thinwire.seeds import generator_for
 from thinwire.wire.base import Work
 
