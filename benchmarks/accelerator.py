@@ -56,19 +56,19 @@ import thinwire as tw
 from devices._accelerator_assumptions import print_assumptions
 from devices._accelerator_frameworks import print_frameworks
 from devices._accelerator_split import print_split
-from thinwire import bench
 from thinwire._base.allocator import keep_freed_memory
 from thinwire._base.observing import one_line
 from thinwire._base.printing import page
 from thinwire.api._doctor.checks import check_share
-from thinwire.bench.measure import measure
-from thinwire.bench.mode import Mode
-from thinwire.bench.operations import matmul
-from thinwire.bench.render import card_report
 from thinwire.compress import accumulate_and_select, num_kept
 from thinwire.energy.device import DeviceMeter
 from thinwire.methods import build_method
 from thinwire.methods.harm import SettingsWarning
+from thinwire.planner import bench
+from thinwire.planner.bench.measure import measure
+from thinwire.planner.bench.mode import Mode
+from thinwire.planner.bench.operations import matmul
+from thinwire.planner.bench.render import card_report
 from thinwire.testing.processes import run_processes
 from thinwire.wire.staging import to_host
 

@@ -20,10 +20,10 @@ import torch
 import torch.nn.functional as F
 
 from thinwire._base.allocator import keep_freed_memory
-from thinwire.bench.measure import measure
-from thinwire.bench.mode import Mode
-from thinwire.bench.own_model import own_model
 from thinwire.energy.device import DeviceMeter
+from thinwire.planner.bench.measure import measure
+from thinwire.planner.bench.mode import Mode
+from thinwire.planner.bench.own_model import own_model
 
 CPU = torch.device("cpu")
 GPT2 = "distilbert/distilgpt2"

@@ -11,14 +11,14 @@ import pytest
 import torch
 from replayed_meter import Recording, ReplayedMeter
 
-from thinwire.bench import Card, compare, modes_of, read_card, run_list, works
-from thinwire.bench.measure import Row, measure
-from thinwire.bench.mode import Mode
-from thinwire.bench.networks import networks
-from thinwire.bench.operations import attention, convolution, matmul, operations, recurrent
-from thinwire.bench.render import bench_html, card_remarks, columns
-from thinwire.bench.work import Ready, Work, counted_flops, operation
 from thinwire.errors import InputError
+from thinwire.planner.bench import Card, compare, modes_of, read_card, run_list, works
+from thinwire.planner.bench.measure import Row, measure
+from thinwire.planner.bench.mode import Mode
+from thinwire.planner.bench.networks import networks
+from thinwire.planner.bench.operations import attention, convolution, matmul, operations, recurrent
+from thinwire.planner.bench.render import bench_html, card_remarks, columns
+from thinwire.planner.bench.work import Ready, Work, counted_flops, operation
 
 CPU = torch.device("cpu")
 NO_METER = ReplayedMeter([])
@@ -235,7 +235,7 @@ def timed(monkeypatch):
     def run(work: Work, seconds, own_share: float = 1.0) -> Row:
         clock = SimpleNamespace(now=0.0)
         clock.perf_counter, clock.thread_time = lambda: clock.now, lambda: own_share * clock.now
-        monkeypatch.setattr(sys.modules["thinwire.bench.measure"], "time", clock)
+        monkeypatch.setattr(sys.modules["thinwire.planner.bench.measure"], "time", clock)
 
         def step() -> None:
             clock.now += seconds(clock.now)
@@ -298,7 +298,9 @@ def test_the_page_has_its_plots_and_text_stays_text():
 def test_passes_lie_apart_and_a_machine_whose_speed_changes_is_not_called_slower(monkeypatch):
     def card(*times: float) -> Card:
         left = iter(times)
-        monkeypatch.setattr("thinwire.bench.run.measure", lambda w, *_: row(w.name, next(left)))
+        monkeypatch.setattr(
+            "thinwire.planner.bench.run.measure", lambda w, *_: row(w.name, next(left))
+        )
         chosen = [matmul(name, 8, 8, 8) for name in "ab"]
         return run_list(chosen, CPU, [Mode()], 0.0, NO_METER, passes=3)
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from thinwire.bench import Card
-from thinwire.bench.measure import Row
-from thinwire.bench.mode import Mode
 from thinwire.cluster import load_cluster
+from thinwire.planner.bench import Card
+from thinwire.planner.bench.measure import Row
+from thinwire.planner.bench.mode import Mode
 
 cli = importlib.import_module("thinwire.cli.main")
 

@@ -9,11 +9,11 @@ import torch
 from torch import nn
 
 from thinwire.api.bench import measure_device
-from thinwire.bench import compare, read_card
-from thinwire.bench.mode import Mode
-from thinwire.bench.networks import ctc_loss
-from thinwire.bench.own_model import own_model
 from thinwire.errors import InputError
+from thinwire.planner.bench import compare, read_card
+from thinwire.planner.bench.mode import Mode
+from thinwire.planner.bench.networks import ctc_loss
+from thinwire.planner.bench.own_model import own_model
 
 CPU = torch.device("cpu")
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from thinwire.api.reproduce.accelerators import AcceleratorsPaper
-from thinwire.bench import Card
-from thinwire.bench.card import list_name
-from thinwire.bench.measure import Row
-from thinwire.bench.mode import Mode
 from thinwire.errors import InputError
+from thinwire.planner.bench import Card
+from thinwire.planner.bench.card import list_name
+from thinwire.planner.bench.measure import Row
+from thinwire.planner.bench.mode import Mode
 
 
 def card(*, large: bool) -> str:

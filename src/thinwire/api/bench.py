@@ -9,12 +9,12 @@ from pathlib import Path
 import torch
 
 from thinwire._base.outputs import check_output, write_output
-from thinwire.bench import LIST, Card, modes_of, run_list, works
-from thinwire.bench.own_model import own_model
-from thinwire.bench.render import bench_html
-from thinwire.bench.run import select
 from thinwire.energy.device import DeviceMeter
 from thinwire.errors import InputError
+from thinwire.planner.bench import LIST, Card, modes_of, run_list, works
+from thinwire.planner.bench.own_model import own_model
+from thinwire.planner.bench.render import bench_html
+from thinwire.planner.bench.run import select
 
 
 def measure_device(

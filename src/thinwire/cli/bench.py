@@ -126,7 +126,7 @@ def bench(
         return
     from thinwire._base.allocator import keep_freed_memory
     from thinwire.api.bench import measure_device
-    from thinwire.bench.render import card_report
+    from thinwire.planner.bench.render import card_report
 
     keep_freed_memory()  # as in a run; otherwise large results would time the clearing of pages
     card = measure_device(
@@ -162,10 +162,10 @@ def compare(
 
     thinwire bench compare before.json after.json
     """
-    from thinwire.bench import compare as compare_cards
-    from thinwire.bench import read_card
-    from thinwire.bench.card import median_difference
-    from thinwire.bench.render import card_remarks, change_table, differences
+    from thinwire.planner.bench import compare as compare_cards
+    from thinwire.planner.bench import read_card
+    from thinwire.planner.bench.card import median_difference
+    from thinwire.planner.bench.render import card_remarks, change_table, differences
 
     cards = read_card(first), read_card(second)
     changes = compare_cards(*cards)

@@ -11,13 +11,13 @@ import torch
 
 from thinwire.api.reproduce.base import result_of
 from thinwire.api.reproduce.line import Line, Result, resting_on
-from thinwire.bench import networks, read_card
-from thinwire.bench.card import list_name
-from thinwire.bench.operations import operations
-from thinwire.bench.work import counted_flops
 from thinwire.energy.slack import measured_curves
 from thinwire.errors import InputError
 from thinwire.methods import Paper
+from thinwire.planner.bench import networks, read_card
+from thinwire.planner.bench.card import list_name
+from thinwire.planner.bench.operations import operations
+from thinwire.planner.bench.work import counted_flops
 
 _GFLOP = {
     "matmul 2048": 17.2,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from thinwire.bench import read_card
 from thinwire.errors import InputError
+from thinwire.planner.bench import read_card
 from thinwire.planner.measure.host import with_timeout
 from thinwire.planner.measure.links import WireLimits
 from thinwire.planner.measure.results import Computing, Kernel, spread_of

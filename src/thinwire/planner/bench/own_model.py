@@ -12,11 +12,11 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from thinwire._base.torch_internals import tree_leaves, tree_map_only
-from thinwire.bench.mode import Mode
-from thinwire.bench.work import Ready, Work
 from thinwire.errors import InputError
 from thinwire.models import describe
 from thinwire.models._subject import Sizes, count_samples, runnable, subject_of
+from thinwire.planner.bench.mode import Mode
+from thinwire.planner.bench.work import Ready, Work
 
 BATCH = 8
 

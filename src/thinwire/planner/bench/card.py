@@ -12,8 +12,8 @@ from typing import Any
 import msgspec
 
 from thinwire._base.files import read_text
-from thinwire.bench.measure import Row
 from thinwire.errors import InputError
+from thinwire.planner.bench.measure import Row
 
 LIST = "thinwire-bench 1"
 """The list of works and their sizes: cards of different lists can't be compared."""

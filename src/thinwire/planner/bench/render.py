@@ -8,8 +8,8 @@ from typing import Any
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from thinwire.bench.card import Card, Change, attainable
-from thinwire.bench.measure import Row
+from thinwire.planner.bench.card import Card, Change, attainable
+from thinwire.planner.bench.measure import Row
 from thinwire.report import svg
 from thinwire.report.charts import Axis, Chart, frame
 from thinwire.report.pages import fill

@@ -11,9 +11,9 @@ from dataclasses import dataclass, field, replace
 
 import torch
 
-from thinwire.bench.mode import Mode
-from thinwire.bench.work import Work, counted_flops
 from thinwire.energy import Meter, measured
+from thinwire.planner.bench.mode import Mode
+from thinwire.planner.bench.work import Work, counted_flops
 
 ROUNDS = 7
 _FEW_ROUNDS = 3  # of a step so long that seven don't fit

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from thinwire.bench.mode import Mode
-from thinwire.bench.work import Ready, Work, operation, relative_error
+from thinwire.planner.bench.mode import Mode
+from thinwire.planner.bench.work import Ready, Work, operation, relative_error
 
 _MATMULS = {
     "fc6": (128, 4096, 25088),

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.utils.flop_counter import FlopCounterMode
 
-from thinwire.bench.mode import Mode
+from thinwire.planner.bench.mode import Mode
 
 
 @dataclass(frozen=True, kw_only=True)

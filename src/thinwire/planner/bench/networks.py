@@ -16,9 +16,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from thinwire.bench.mode import Mode
-from thinwire.bench.work import Ready, Work
 from thinwire.models.inception_v4 import Branches, conv
+from thinwire.planner.bench.mode import Mode
+from thinwire.planner.bench.work import Ready, Work
 
 Build = Callable[[], nn.Module]
 

@@ -10,14 +10,14 @@ from pathlib import Path
 
 import torch
 
-from thinwire.bench.card import Card, list_name
-from thinwire.bench.measure import Row, fastest, measure
-from thinwire.bench.mode import Mode
-from thinwire.bench.networks import networks
-from thinwire.bench.operations import operations
-from thinwire.bench.work import Work
 from thinwire.energy import Meter, measured
 from thinwire.errors import InputError
+from thinwire.planner.bench.card import Card, list_name
+from thinwire.planner.bench.measure import Row, fastest, measure
+from thinwire.planner.bench.mode import Mode
+from thinwire.planner.bench.networks import networks
+from thinwire.planner.bench.operations import operations
+from thinwire.planner.bench.work import Work
 
 
 def works(device: torch.device, only: str = "") -> list[Work]:
