@@ -19,7 +19,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from common._spread import spread
 from thinwire.api.reproduce.ddto import random_scenario
-from thinwire.placement import compare
+from thinwire.planner.placement import compare
 
 SIZES = ((5, 3), (10, 4), (20, 5))
 PEER, JUDGED = "mixed-integer", "ddto-refined"

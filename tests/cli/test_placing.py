@@ -17,7 +17,9 @@ def test_the_shipped_scenario_says_what_runs_where(thinwire):
 
 
 def test_names_are_printed_as_they_are_written(thinwire, tmp_path):
-    text = resources.files("thinwire.placement").joinpath("scenarios/cameras.toml").read_text()
+    text = (
+        resources.files("thinwire.planner.placement").joinpath("scenarios/cameras.toml").read_text()
+    )
     text = text.replace("read faces", "[/faces]").replace('"cameras"', '"[red]shop"')
     (tmp_path / "mine.toml").write_text(text)
     code, out, _ = thinwire("place", "mine.toml", "--decisions", "0")

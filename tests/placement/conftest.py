@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from thinwire.placement import Problem
+from thinwire.planner.placement import Problem
 
 
 @pytest.fixture

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from thinwire.api.reproduce.ddto import random_scenario
-from thinwire.placement import carry_out, evaluate, load_scenario
-from thinwire.placement.solvers import Greedy, Random
+from thinwire.planner.placement import carry_out, evaluate, load_scenario
+from thinwire.planner.placement.solvers import Greedy, Random
 
 
 @pytest.mark.parametrize("solver", [Greedy(), Random(0), Random(1)])

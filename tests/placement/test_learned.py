@@ -7,8 +7,8 @@ import pytest
 
 from thinwire.api.reproduce.ddto import binary_scenario, decisions_after_change, random_scenario
 from thinwire.errors import InputError
-from thinwire.placement import SOLVERS, Exhaustive, compare, evaluate
-from thinwire.placement.learned import DDTO
+from thinwire.planner.placement import SOLVERS, Exhaustive, compare, evaluate
+from thinwire.planner.placement.learned import DDTO
 
 
 def test_the_same_seed_decides_the_same():

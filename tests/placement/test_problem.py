@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from thinwire.api.reproduce.ddto import random_scenario
-from thinwire.placement import Problem, evaluate
-from thinwire.placement.problem import Demand
+from thinwire.planner.placement import Problem, evaluate
+from thinwire.planner.placement.problem import Demand
 
 
 def test_work_on_the_device_takes_its_time_and_energy_and_no_radio(pair):

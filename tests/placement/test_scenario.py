@@ -7,8 +7,8 @@ import pytest
 
 from thinwire.cluster import cluster_from_toml
 from thinwire.errors import InputError
-from thinwire.placement import carry_out, evaluate, load_scenario
-from thinwire.placement.scenario import SCENARIOS, scenario_from_toml
+from thinwire.planner.placement import carry_out, evaluate, load_scenario
+from thinwire.planner.placement.scenario import SCENARIOS, scenario_from_toml
 
 EXAMPLE = """\
 schema = 1

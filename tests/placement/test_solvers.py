@@ -7,9 +7,9 @@ import pytest
 
 from thinwire.api.reproduce.ddto import random_scenario
 from thinwire.errors import InputError
-from thinwire.placement import Exhaustive, Priced, Problem, evaluate
-from thinwire.placement.bounds import MixedInteger
-from thinwire.placement.solvers import Everywhere, Greedy, Random
+from thinwire.planner.placement import Exhaustive, Priced, Problem, evaluate
+from thinwire.planner.placement.bounds import MixedInteger
+from thinwire.planner.placement.solvers import Everywhere, Greedy, Random
 
 
 def cost(problem: Problem, places: np.ndarray) -> float:

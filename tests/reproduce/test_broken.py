@@ -40,7 +40,7 @@ from thinwire.methods.averaging import ServerOptimizer
 from thinwire.methods.changes import Changes
 from thinwire.methods.sparseloco import SparseLoCo
 from thinwire.methods.streaming import StreamingDiLoCo
-from thinwire.placement import SOLVERS
+from thinwire.planner.placement import SOLVERS
 from thinwire.tasks import Digits
 from thinwire.testing.toys import Quadratic
 

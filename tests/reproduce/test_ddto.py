@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from thinwire.api.reproduce import ddto
-from thinwire.placement import evaluate
+from thinwire.planner.placement import evaluate
 
 
 def test_ddlo_costs_what_its_authors_formula_says():

@@ -148,7 +148,7 @@ def _write_runs(runs: Path, scratch: Path) -> None:
     thinwire(
         runs, "bench --device cpu --only 256 --seconds 0.01 --precisions fp32 --json card.json"
     )
-    shutil.copy("src/thinwire/placement/scenarios/cameras.toml", runs / "scenario.toml")
+    shutil.copy("src/thinwire/planner/placement/scenarios/cameras.toml", runs / "scenario.toml")
     ends["place"] = thinwire(runs, PLACE)
     for file in new_keys(scratch):
         (runs / file.name).write_text(without_secrets(file))

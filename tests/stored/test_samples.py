@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from thinwire.cluster import load_cluster
-from thinwire.placement import load_scenario
 from thinwire.planner.bench import read_card
+from thinwire.planner.placement import load_scenario
 from thinwire.report import read_record, render
 from thinwire.run.settings import read_settings
 from thinwire.wire.keys import new_keys, read_keys

@@ -9,8 +9,8 @@ import numpy as np
 from rich.text import Text
 
 from thinwire._base.outputs import write_output
-from thinwire.placement import PLACES, Priced, Scenario, Score, carry_out, evaluate, improve
-from thinwire.placement.compare import plot_scores
+from thinwire.planner.placement import PLACES, Priced, Scenario, Score, carry_out, evaluate, improve
+from thinwire.planner.placement.compare import plot_scores
 from thinwire.report.table import Table
 from thinwire.units import format_energy, format_rate, format_time
 

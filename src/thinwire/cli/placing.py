@@ -68,7 +68,7 @@ def place(
         option = "--plot" if plot is not None else "--solvers"
         raise InputError(f"{option} has no effect with --decisions 0: nothing is compared")
     from thinwire.api import placing
-    from thinwire.placement import DEFAULT, compare, load_scenario
+    from thinwire.planner.placement import DEFAULT, compare, load_scenario
 
     found, console = load_scenario(scenario), page()
     best = placing.place(found)

@@ -114,7 +114,7 @@ _TOP_KEYS = (
     "links",
     "rates",
     "latencies",
-    "placement",  # read by thinwire.placement
+    "placement",  # read by thinwire.planner.placement
 )
 _NEEDED = {
     "flops": 'has no flops: add its effective rate in training, flops = "10 GFLOP/s"',

@@ -117,7 +117,10 @@ _EXAMPLES: dict[str, tuple[str, Callable[[Path], None]]] = {
         partial(_copy, "api/reproduce/_examples/equal.toml"),
     ),
     "mine.py": ("a model to time and plan", partial(_copy, "api/reproduce/_examples/mine.py")),
-    "mine.toml": ("a scenario of cameras", partial(_copy, "placement/scenarios/cameras.toml")),
+    "mine.toml": (
+        "a scenario of cameras",
+        partial(_copy, "planner/placement/scenarios/cameras.toml"),
+    ),
     "sweep.csv": ("ResNet-50 on a V100, as the authors of Zeus measured it", _write_sweep),
     "photos": ("a folder of handwritten digits, by Alpaydin and Kaynak", _write_photos),
     "boxed": ("a folder of the same digits in larger pictures, with their boxes", _write_boxed),

@@ -12,7 +12,7 @@ import numpy as np
 from thinwire.api.reproduce.base import result_of
 from thinwire.api.reproduce.line import Line, Result, resting_on
 from thinwire.methods import Paper
-from thinwire.placement import (
+from thinwire.planner.placement import (
     SOLVERS,
     Exhaustive,
     Priced,

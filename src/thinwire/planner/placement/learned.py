@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from thinwire.placement.problem import PLACES, Demand, Problem, evaluate
+from thinwire.planner.placement.problem import PLACES, Demand, Problem, evaluate
 from thinwire.seeds import generator_for, seed_for
 
 _HIDDEN = (120, 80)

@@ -17,7 +17,7 @@ from thinwire.cluster import PRESETS, Cluster
 from thinwire.cluster._read import ClusterFile, read_cluster_file
 from thinwire.cluster._table import Table, number_of, text_of
 from thinwire.errors import InputError, nearest
-from thinwire.placement.problem import Problem
+from thinwire.planner.placement.problem import Problem
 from thinwire.units import parse_count, parse_power, parse_size
 
 T = TypeVar("T")
@@ -77,7 +77,7 @@ def load_scenario(name_or_path: str | os.PathLike[str]) -> Scenario:
     """
     name = os.fspath(name_or_path)
     if name in SCENARIOS:
-        file = resources.files("thinwire.placement").joinpath(f"scenarios/{name}.toml")
+        file = resources.files("thinwire.planner.placement").joinpath(f"scenarios/{name}.toml")
         return scenario_from_toml(file.read_text("utf-8"), f"scenario {name}")
     if not Path(name).exists():
         if name in PRESETS:

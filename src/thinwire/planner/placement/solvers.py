@@ -8,7 +8,7 @@ from typing import Protocol
 import numpy as np
 
 from thinwire.errors import InputError
-from thinwire.placement.problem import PLACES, Problem, evaluate
+from thinwire.planner.placement.problem import PLACES, Problem, evaluate
 
 _MOST = 3**11
 _CHUNK = 8192

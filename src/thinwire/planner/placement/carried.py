@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from thinwire.placement.problem import CLOUD, EDGE, LOCAL, Outcome, Problem, evaluate
+from thinwire.planner.placement.problem import CLOUD, EDGE, LOCAL, Outcome, Problem, evaluate
 
 _FREE = 1e15
 """Bytes per second of a line that is none of the model's."""

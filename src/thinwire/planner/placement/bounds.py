@@ -11,7 +11,7 @@ from functools import lru_cache
 import numpy as np
 
 from thinwire.extras import needs
-from thinwire.placement.problem import PLACES, Demand, Problem
+from thinwire.planner.placement.problem import PLACES, Demand, Problem
 
 
 @lru_cache(maxsize=8)

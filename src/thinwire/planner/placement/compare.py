@@ -12,15 +12,15 @@ from typing import Any
 import numpy as np
 
 from thinwire.errors import InputError, nearest
-from thinwire.placement.bounds import MixedInteger, Priced
-from thinwire.placement.problem import CLOUD, EDGE, LOCAL, Problem, evaluate
-from thinwire.placement.scenario import Scenario
-from thinwire.placement.solvers import Everywhere, Exhaustive, Greedy, Random, Solver
+from thinwire.planner.placement.bounds import MixedInteger, Priced
+from thinwire.planner.placement.problem import CLOUD, EDGE, LOCAL, Problem, evaluate
+from thinwire.planner.placement.scenario import Scenario
+from thinwire.planner.placement.solvers import Everywhere, Exhaustive, Greedy, Random, Solver
 from thinwire.seeds import seed_for
 
 
 def _learned(problem: Problem, seed: int, **settings: Any) -> Solver:
-    from thinwire.placement.learned import DDTO
+    from thinwire.planner.placement.learned import DDTO
 
     return DDTO(problem, seed, **settings)
 
