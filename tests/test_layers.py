@@ -19,20 +19,28 @@ FILES = sorted(ROOT.rglob("*.py"))
 GROUPS = {
     "foundations": ("_version", "errors", "seeds", "_base", "extras", "optim"),
     "communication and records": (
-        *("cluster", "energy", "wire", "report", "collectives", "_backend", "_process_groups"),
+        *("cluster", "energy", "wire", "report", "collectives"),
         *("checkpoints", "compress", "coded"),
     ),
     "algorithms": ("schedule", "worker", "gossip", "methods", "tasks", "models"),
-    "advice": ("bench", "placement", "planner", "measure"),
-    "training on ranks": ("runtime", "elastic", "loop", "integrations", "split", "run", "serve"),
+    "advice": ("planner",),
+    "training on ranks": ("loop", "integrations", "run"),
     "sharing a script": ("share", "hosts"),
     "images": ("vision", "federated", "skin"),
-    "entry points": ("reproduce", "testing", "api", "cli", "__main__"),
+    "entry points": ("testing", "api", "cli", "__main__"),
 }
 """The groups of packages that docs/design.md shows, lowest first."""
 
 LAYERS = tuple(package for packages in GROUPS.values() for package in packages)
 """Lowest first: each may import those before it. Only the command line may use `testing`."""
+
+PARTS = {
+    "collectives": ("", "_backend", "_process_groups"),
+    "planner": ("bench", "placement", "", "measure"),
+    "run": ("elastic", "split", "", "serve"),
+    "api": ("reproduce", ""),
+}
+"""The parts of these packages that stand by themselves, lowest first. "" is all the rest."""
 
 HOSTS = (
     ("_messages", "_channel", "_version", "_cards", "pairs"),
@@ -45,7 +53,7 @@ HOSTS = (
 """The files and folders of `hosts`. Each row may import itself and the rows above it."""
 
 LOOP = (
-    *("launch", "observer", "base", "data", "record", "core", "shared", "hooks", "auto"),
+    *("runtime", "launch", "observer", "base", "data", "record", "core", "shared", "hooks", "auto"),
     *("gradients", "public", "_position", "sharding", "pacing", "totals", "checkpoint", "ddp"),
     *("batches", "dealing", "_left_out", "interface", "__init__"),
 )
@@ -217,6 +225,26 @@ def test_imports_point_downwards():
     assert [found for path in FILES for found in upward(path, path.read_text())] == []
 
 
+@pytest.mark.parametrize("package", PARTS)
+def test_the_parts_of_a_package_import_in_their_order(package: str):
+    def row(part: str) -> int:
+        return PARTS[package].index(part if part in PARTS[package] else "")
+
+    wrong = [
+        f"{path.relative_to(ROOT)}:{line}: imports {name}"
+        for path in (ROOT / package).rglob("*.py")
+        for line, name in imports(path.read_text(), path)
+        if name.startswith(f"thinwire.{package}.")
+        if row(name.split(".")[2]) > row(path.relative_to(ROOT).parts[1].removesuffix(".py"))
+    ]
+    assert wrong == []
+
+
+def test_the_source_s_readme_names_each_folder():
+    named = re.findall(r"(?m)^\|.*?\| `(\w+)/` \|", (ROOT / "README.md").read_text())
+    assert sorted(named) == sorted(path.parent.name for path in ROOT.glob("*/__init__.py"))
+
+
 def test_the_folders_of_hosts_import_in_their_order():
     row_of = {name: row for row, names in enumerate(HOSTS) for name in names}
     paths = [path for path in FILES if place(path) == "hosts" and path.stem != "__init__"]
@@ -286,7 +314,7 @@ def test_a_private_import_is_found_however_it_is_written(text: str, modules: lis
 
 
 def test_other_packages_use_the_declared_interface_of_the_loop():
-    declared = ("thinwire.loop.interface.", "thinwire.loop.launch.")
+    declared = ("thinwire.loop.interface.", "thinwire.loop.launch.", "thinwire.loop.runtime.")
     inside = [
         f"{path.relative_to(ROOT)}:{line}: imports {name}"
         for path in FILES
@@ -414,6 +442,6 @@ def test_share_has_an_order_and_can_be_read_without_the_other_engine():
         for line, name in imports(path.read_text(), path):
             top, package, part, *_ = [*name.split("."), "", ""]
             is_upward = package == "share" and part not in allowed
-            if top == "thinwire" and (is_upward or package in ("run", "serve", "loop")):
+            if top == "thinwire" and (is_upward or package in ("run", "loop")):
                 wrong.append(f"{path.relative_to(ROOT)}:{line}: imports {name}")
     assert wrong == []

@@ -12,7 +12,7 @@ DOCS = Path(__file__).parents[1] / "docs"
 
 PATHS = {
     "thinwire share": ("#f7cf9a", "hosts share"),
-    "thinwire run --method": ("#b5d3f3", "run loop runtime methods worker collectives wire"),
+    "thinwire run --method": ("#b5d3f3", "run loop methods worker collectives wire"),
 }
 """For each command, a colour and the packages to read first."""
 

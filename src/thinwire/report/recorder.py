@@ -17,7 +17,7 @@ from types import TracebackType
 import msgspec
 
 from thinwire._base.observing import tell
-from thinwire._base.system.files import open_descriptor, reserve, sole_writer
+from thinwire._base.system.files import has_writer, open_descriptor, reserve, sole_writer
 from thinwire.errors import InputError, ThinwireError
 from thinwire.report.record import End, Eval, Line, Note, Step
 
@@ -38,14 +38,7 @@ def part_name(part: int | None) -> str:
 
 def is_being_written(folder: Path) -> bool:
     """Whether a process has a part of this folder's record open, as a run does while it trains."""
-    for path in folder.glob("record*.jsonl"):
-        with contextlib.suppress(OSError), path.open("rb") as file:
-            try:
-                lock(file.fileno())
-            except BlockingIOError:
-                return True
-            unlock(file.fileno())
-    return False
+    return any(map(has_writer, folder.glob("record*.jsonl")))
 
 
 class Recorder:

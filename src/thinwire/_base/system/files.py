@@ -65,12 +65,27 @@ def _unlock(descriptor: int) -> None:
 @contextlib.contextmanager
 def sole_writer(path: Path) -> Iterator[None]:
     """Within, the file is locked, and anybody can still read it. Raises as `lock` does."""
-    with open(path.with_name(f".{path.name}.lock") if kind.WINDOWS else path, "ab") as file:
+    with open(_writers_lock(path), "ab") as file:
         lock(file.fileno())
         try:
             yield
         finally:
             _unlock(file.fileno())
+
+
+def has_writer(path: Path) -> bool:
+    """Whether some process is the `sole_writer` of this file now."""
+    with contextlib.suppress(OSError), open(_writers_lock(path), "rb") as file:
+        try:
+            lock(file.fileno())
+        except BlockingIOError:
+            return True
+        _unlock(file.fileno())
+    return False
+
+
+def _writers_lock(path: Path) -> Path:
+    return path.with_name(f".{path.name}.lock") if kind.WINDOWS else path
 
 
 @contextlib.contextmanager

@@ -69,5 +69,5 @@ def load_reproduction(name: str) -> Reproduction:
         raise InputError(f"reproduction {name!r}: {module} has no {attribute}") from None
     made = found() if isinstance(found, type) else found
     if not callable(getattr(made, "run", None)):
-        raise InputError(f"reproduction {name!r}: it has no run(), see thinwire.api.reproduce")
+        raise InputError(f"reproduction {name!r}: it has no run(), as a reproduction needs")
     return made
