@@ -306,11 +306,11 @@ def test_other_packages_import_only_the_listed_private_modules():
         ("import thinwire.run._tasks.real", ["run._tasks.real"]),
         ("from thinwire.methods.base import Method", []),
         ("from thinwire._base.flat import Flat", []),
-        ("from thinwire.run.serve._own import x", []),
+        ("from thinwire.hosts._own import x", []),
     ],
 )
 def test_a_private_import_is_found_however_it_is_written(text: str, modules: list[str]):
-    assert private_modules(ROOT / "run/serve/job.py", text) == modules
+    assert private_modules(ROOT / "hosts/first.py", text) == modules
 
 
 def test_other_packages_use_the_declared_interface_of_the_loop():

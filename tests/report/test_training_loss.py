@@ -8,10 +8,12 @@ import math
 import numpy as np
 import pytest
 
-from thinwire.report import Step, compare, remarks, report_html, verdict
+from thinwire.report import compare, verdict
 from thinwire.report.columns import best_rows, columns_of
-from thinwire.report.record import MeanLoss
+from thinwire.report.html import report_html
+from thinwire.report.record import MeanLoss, Step
 from thinwire.report.summary import curves_csv, summary_json
+from thinwire.report.verdict import remarks
 
 STEPS = 120
 

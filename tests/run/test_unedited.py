@@ -398,7 +398,7 @@ real_clock, waits = clock.perf_counter_ns, []
 clock.perf_counter_ns = lambda: real_clock() + len(waits) * 10**14
 def takes_a_day(call): return lambda *args: waits.append(call) or call(*args)
 def no_kernels(module): raise ImportError(module)
-_stream._COMPILED_FROM = 1
+_stream.COMPILED_FROM = 1
 if rank == 1:
     compiling._import_kernels = takes_a_day(no_kernels)
 else:  # it has its kernels, and waits for the other rank
