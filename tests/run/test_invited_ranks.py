@@ -105,7 +105,7 @@ report(listings=listings, before=before, during=during, waits=waits)
     assert first["before"] == second["before"]
     pairs = zip(first["during"], second["during"], strict=True)
     assert [a == b for a, b in pairs] == [False, False, True]  # the script has seeded the last
-    assert first["waits"] == [830, 24 * 86400]
+    assert list(map(round, first["waits"])) == [830, 24 * 86400]  # torch reports it as a float32
     assert "have 8 samples together. An epoch has 4 batches\n" in output
     assert "Warning" not in output
 
