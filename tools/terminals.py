@@ -18,19 +18,19 @@ __all__ = ["picture", "stored_runs"]
 RESULTS = Path(__file__).parents[1] / "benchmarks/results/readme_commands.jsonl"
 COMMAND = "thinwire run --hosts 2 examples/transformer_ddp.py"
 FIRST_HOST = (
-    r"training\. To speed it up.*",
+    r"waiting for 1 more machine.*",
     r" +thinwire join .*",
     r".* has connected",
-    r"thinwire: step \d+: .*",
-    r"step 200: loss .*",
-    r"thinwire: the run took .*?\. By .*?\.(?= |$)",
+    r"thinwire: auto chose .*",
+    r"trained for .*",
+    r"thinwire: 2 hosts trained .*?speed-up .*?\.(?= |$)",
 )
 JOINER = (
     r".* sends 1 file.*",
-    r" +examples/plain_loop\.py +\d.*",
-    r"running the script .*",
-    r".* has passed the check",
-    r"thinwire: \w+ computes .* saved .*",
+    r"starting .*",
+    r"thinwire: step \d\d of .*",
+    r"thinwire: step \d{3} of .*",
+    r"this machine has done its part.*",
     r"the run has ended well.*",
 )
 """What is shown of each terminal. A pattern stands for the last line that it matches."""

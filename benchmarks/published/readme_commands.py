@@ -48,7 +48,8 @@ def commands() -> list[str]:
     readme = (ROOT / "README.md").read_text("utf-8")
     papers = (ROOT / "docs/papers.md").read_text("utf-8").partition("\n## ")[0]
     typed = r"(?m)^((?:thinwire (?!join)[a-z]|python examples/).*?)(?: +#.*)?$"
-    return re.findall(typed, readme + papers) + re.findall(
+    blocks = "".join(re.findall(r"(?s)```sh\n(.*?)```", readme + papers))
+    return re.findall(typed, blocks) + re.findall(
         r"(?m)^\|.* `((?:thinwire|python) .*)` \|$", readme
     )
 
