@@ -56,8 +56,9 @@ def _caption() -> str:
     alone, ddp, ours = (row.end.time for row in _median_demo())
     return (
         "The chart has [the demo's](docs/reference/demo.md) held-out loss over time. On two uneven "
-        f"hosts with a slow link, thinwire took {ours:.0f} s. The faster host alone took "
-        f"{alone:.0f} s, and DDP would take {ddp:.0f} s."
+        f"hosts with a slow link, DDP would take {ddp:.0f} s, and **thinwire took {ours:.0f} s**. "
+        f"The faster host alone took {alone:.0f} s, since so short a training needs "
+        "[a better second PC](#train-on-two-pcs) to gain."
     )
 
 
