@@ -32,7 +32,7 @@ HOUSE = Path(__file__).parents[1]
 DOCS = HOUSE / "docs"
 PAGES = [HOUSE / f"{name}.md" for name in ("README", "CONTRIBUTING", "CHANGELOG", "SECURITY")]
 PAGES += sorted(DOCS.rglob("*.md")) + sorted((HOUSE / "benchmarks").rglob("*.md"))
-PAGES += [HOUSE / "examples/README.md"]
+PAGES += [HOUSE / "examples/README.md", HOUSE / "src/thinwire/README.md"]
 EARLIER = os.environ.get("DOCS_OF", "").split()
 BLOCK = re.compile(
     r"(?:^<!-- (?P<role>skip|file): (?P<value>[^\n]*?) -->\n+)?"
