@@ -57,7 +57,7 @@ def test_the_valid_names_may_be_given_once():
     [
         ("run.settings.TrainSettings", "decay", {}, "train.decay = 'typo'; valid: none, linear"),
         ("run.settings.WireSettings", "losses", {}, "wire.losses = 'typo'; valid: strict"),
-        ("serve.rounds.Rounds", "up", {}, "up = 'typo'; valid: none, topk"),
+        ("run.serve.rounds.Rounds", "up", {}, "up = 'typo'; valid: none, topk"),
         ("methods.Traits", "evaluate_at", {"traffic": "0", "staleness": "0"}, "valid: batch, call"),
     ],
 )

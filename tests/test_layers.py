@@ -19,7 +19,7 @@ FILES = sorted(ROOT.rglob("*.py"))
 GROUPS = {
     "foundations": ("_version", "errors", "seeds", "_base", "extras", "optim"),
     "communication and records": (
-        *("cluster", "energy", "wire", "report", "collectives"),
+        *("cluster", "energy", "wire", "report", "collectives", "_process_groups"),
         *("checkpoints", "compress", "coded"),
     ),
     "algorithms": ("schedule", "worker", "gossip", "methods", "tasks", "models"),
@@ -35,7 +35,7 @@ LAYERS = tuple(package for packages in GROUPS.values() for package in packages)
 """Lowest first: each may import those before it. Only the command line may use `testing`."""
 
 PARTS = {
-    "collectives": ("", "_backend", "_process_groups"),
+    "collectives": ("", "_backend"),
     "planner": ("bench", "placement", "", "measure"),
     "run": ("elastic", "split", "", "serve"),
     "api": ("reproduce", ""),

@@ -26,8 +26,8 @@ from typing import TYPE_CHECKING
 from thinwire._base import began as _began  # noqa: F401 - it notes the time
 from thinwire._base.lazy import export_lazily as _export_lazily
 from thinwire._base.system.kind import in_forked_children as _in_forked_children
+from thinwire._process_groups import watch_process_groups as _watch_process_groups
 from thinwire._version import __version__
-from thinwire.collectives._process_groups import watch_process_groups as _watch_process_groups
 
 if TYPE_CHECKING:
     from thinwire.api import compare, plan, simulate

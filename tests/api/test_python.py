@@ -35,7 +35,7 @@ def test_the_first_screen_of_help_leads_to_the_functions():
 
 
 def test_the_module_plan_does_not_hide_the_function():
-    assert importlib.import_module("thinwire.plan").Plan
+    assert importlib.import_module("thinwire.api.plan").plan is tw.plan
     assert tw.plan is importlib.import_module("thinwire.api").plan
 
 

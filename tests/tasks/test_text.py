@@ -65,7 +65,12 @@ def test_it_learns_a_text_and_continues_it(book):
 
 @pytest.mark.parametrize(
     ("content", "said"),
-    [(b"", "has 0 tokens"), (b"short", "at least 1,320"), (b"%PDF-1", "PDF"), (b"a\xe4b", "UTF-8")],
+    [
+        (b"", "has 0 tokens"),
+        (b"short", "at least 1,320"),
+        (b"%PDF-1.7\n%\xe2\xe3\xcf\xd3", "UTF-8"),
+        (b"a\xe4b", "UTF-8"),
+    ],
 )
 def test_what_is_no_text_to_learn_is_refused(book, content, said):
     book.write_bytes(content)

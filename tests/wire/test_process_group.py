@@ -18,7 +18,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from thinwire.collectives._process_groups import HOOKS
+from thinwire._process_groups import HOOKS
 from thinwire.testing.processes import run_processes
 from thinwire.wire import backend_choice, process_group
 from thinwire.wire.store import NO_WAY, host_store

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from thinwire._base.advice import method_words, worded
 from thinwire._base.patching import patch
-from thinwire.collectives._process_groups import watch_process_groups
+from thinwire._process_groups import watch_process_groups
 from thinwire.errors import InputError
 from thinwire.loop.interface import (
     KEY,

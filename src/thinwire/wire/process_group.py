@@ -4,7 +4,7 @@ Left alone, gloo listens at the address of the host's name, which is loopback on
 NCCL takes the first interface it finds. A host with a GPU starts NCCL and one without starts gloo.
 Each of these ends in a silent wait of half an hour. So before the group is made, the ranks meet in
 its store, name thinwire's interface to both libraries, try the way between their hosts, and agree
-on one of them or on thinwire's own backend. `collectives/_process_groups.py` calls this
+on one of them or on thinwire's own backend. `_process_groups.py` calls this
 inside torch.
 """
 

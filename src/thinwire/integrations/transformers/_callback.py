@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire._base.patching import substitute, unpatched
-from thinwire.collectives._process_groups import watch_process_groups
+from thinwire._process_groups import watch_process_groups
 from thinwire.errors import InputError
 from thinwire.integrations.transformers import _checkpoints as checkpoints
 from thinwire.integrations.transformers import _internals as internals
