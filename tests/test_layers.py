@@ -78,7 +78,7 @@ RESERVED = {
         "collectives/_backend/work.py",
         "collectives/_backend/arguments.py",
         "collectives/_backend/errors.py",
-        "collectives/_backend/frameworks.py",
+        "_base/framework_backends.py",
         "wire/rendezvous.py",
         "wire/store.py",
         "testing/processes.py",
