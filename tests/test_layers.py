@@ -19,7 +19,7 @@ FILES = sorted(ROOT.rglob("*.py"))
 GROUPS = {
     "foundations": ("_version", "errors", "seeds", "_base", "extras", "optim"),
     "communication and records": (
-        *("cluster", "energy", "wire", "report", "collectives", "_process_groups"),
+        *("cluster", "energy", "wire", "report", "collectives", "_frameworks", "_process_groups"),
         *("checkpoints", "compress", "coded"),
     ),
     "algorithms": ("schedule", "worker", "gossip", "methods", "tasks", "models"),
@@ -78,7 +78,7 @@ RESERVED = {
         "collectives/_backend/work.py",
         "collectives/_backend/arguments.py",
         "collectives/_backend/errors.py",
-        "_base/framework_backends.py",
+        "_frameworks.py",
         "wire/rendezvous.py",
         "wire/store.py",
         "testing/processes.py",

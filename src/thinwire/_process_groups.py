@@ -16,9 +16,9 @@ from datetime import timedelta
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-from thinwire._base.framework_backends import adapt_frameworks
 from thinwire._base.importing import when_imported
 from thinwire._base.patching import patch
+from thinwire._frameworks import adapt_frameworks
 from thinwire.errors import InputError, ThinwireError
 
 if TYPE_CHECKING:
