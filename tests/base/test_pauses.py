@@ -63,7 +63,7 @@ def test_no_timeout_passes_while_a_launcher_has_stopped_the_process(tmp_path):
 def test_no_module_of_a_run_keeps_the_systems_clock():
     """It would count pauses, and differ from `time.monotonic()` after the first."""
     root = Path(thinwire.__file__).parent
-    packages = ("_backend", "wire", "loop", "run", "hosts", "share", "methods", "runtime", "split")
+    packages = ("collectives", "wire", "loop", "run", "hosts", "share", "methods")
     kept = []
     for path in (path for package in packages for path in (root / package).rglob("*.py")):
         if "time" not in (text := path.read_text("utf-8")):

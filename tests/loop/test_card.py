@@ -114,14 +114,17 @@ def a_record_has_every_loss_and_waits_for_none(rank, card):
         with tw.distribute(model, optimizer, method="localsgd", every=100, **options):
             card.restart()
             for _ in range(25):
+                count = card.waits  # in the last step, a rank that has ended may ask for weights
                 optimizer.zero_grad()
                 model(x).square().mean().backward()
                 optimizer.step()
                 tw.log(loss=loss.add_(1 + rank), norm=x.sum())
-            return card.waits
+            return count
 
     folder = os.path.join(os.environ["CHECKPOINTS"], "record")
-    assert waits(record=folder) == waits()
+    waits()  # the threads of the check before may still be ending
+    counts = waits(record=folder), waits()
+    assert counts[0] == counts[1], counts
     if rank == 0:
         run = read_record(folder).runs[0]
         assert training_loss(run).values.tolist() == [1.5 * step for step in range(1, 26)]

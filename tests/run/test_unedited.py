@@ -534,7 +534,7 @@ for x in rows[:8].split(2):
     loss.backward()
     handle.remove()
     note("step")
-assert seen == {("buffers", "wait"), ("unused", "wait"), ("step", "other")}, seen
+assert seen == {("buffers", "wait"), ("unused", "wait"), ("step", "compute")}, seen
 """
 
 

@@ -69,7 +69,7 @@ class Member:
     waited: float = 0.0
     speed: float = 0.0
     loss: float | None = None
-    heard: float = field(default_factory=time.monotonic)
+    heard: float = field(default_factory=lambda: time.monotonic())
 
     def __str__(self) -> str:
         return f"worker {self.number} ({self.name})"
