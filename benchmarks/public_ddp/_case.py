@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 
 from public_ddp._programs import Program
 
 TOP_1 = "top-1, %"
 MEAN_IOU = "mean IoU, %"
 LOSS = "loss"
+NAMED = "named programs"
+NEW = "new programs"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -27,7 +30,13 @@ class Case:
         send: What thinwire gets as `--send`. A run fails unless thinwire itself names these.
         start_folder: The subfolder of its files in which the first host's command is typed.
         python_path: What the program's manual puts first on PYTHONPATH for that command.
+        variables: The further variables that its manual sets for that command.
+        starts_ranks: Whether it starts its own ranks. Its control is then its plain command on one
+            machine, which is stored as the side "torchrun".
+        needs_cuda: Whether all its runs are on the CUDA stand-in. Each of thinwire's hosts then has
+            one GPU, and the control's machine has two.
         metric: The name of what the shipped file is judged by.
+        table: `NAMED` or `NEW`, if it belongs to one of these tables of the page.
     """
 
     program: Program
@@ -40,4 +49,8 @@ class Case:
     send: tuple[str, ...] = ()
     start_folder: str = ""
     python_path: str = ""
+    variables: Mapping[str, str] = field(default_factory=dict)
+    starts_ranks: bool = False
+    needs_cuda: bool = False
     metric: str = TOP_1
+    table: str = ""

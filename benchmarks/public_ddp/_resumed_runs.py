@@ -64,7 +64,7 @@ class Training:
     """One program on one side, from its first start to its shipped file.
 
     Args:
-        side: "torchrun" or "thinwire".
+        side: "thinwire", or "torchrun" for the control.
         is_mixed: Whether it trains in mixed precision, on the CUDA stand-in.
         is_paired: Whether it is one side of a pair, of which only the metric is judged.
     """
@@ -80,6 +80,14 @@ class Training:
     def resume(self) -> str | None:
         """The flags of its second start. It is None for a training without a stop."""
         return None if self.is_paired else self.case.resume
+
+    @property
+    def has_cuda(self) -> bool:
+        return self.is_mixed or self.case.needs_cuda
+
+    @property
+    def has_launcher(self) -> bool:
+        return self.side == "thinwire" or not self.case.starts_ranks
 
     @property
     def num_hosts(self) -> int:
@@ -135,14 +143,18 @@ class _Hosts:
     def _environment(self, stage: str) -> dict[str, str]:
         training = self.training
         work = self.setup.work
-        settings = {"seed": training.seed, "has_cuda": training.is_mixed}
+        settings = {
+            "seed": training.seed,
+            "has_cuda": training.has_cuda,
+            "has_launcher": training.has_launcher,
+        }
         program = training.case.program
         variables = _runs.environment_of(
             self.setup, training.name, program, work / stage, **settings
         )
         variables = {name: text for name, text in variables.items() if not name.startswith("XDG_")}
         variables |= {"HOME": str(work / "home"), "TMPDIR": str(work / "tmp")}
-        if training.is_mixed:
+        if training.has_cuda:
             del variables["CUDA_VISIBLE_DEVICES"]
             variables |= runpy.run_path(str(ROOT / "tests/cuda_standin/standin.py"))["variables"]()
             variables["STANDIN_GPUS"] = ",".join(["4090"] * (2 // training.num_hosts))
@@ -152,13 +164,14 @@ class _Hosts:
     def _started(self, host: int, stage: str, words: Sequence[str]) -> Iterator[Process]:
         disk = self.folder / f"disk{host}"
         (disk / stage).mkdir()
-        command = [sys.executable, "-m", *words]
+        command = [sys.executable, *words]
         case = self.training.case
         folder = _FOLDERS[host]
         variables = self._environment(stage)
         # A joiner's user knows nothing of the program.
         if host == 0:
             folder = os.path.join(folder, case.start_folder)
+            variables |= case.variables
             if case.python_path:
                 variables["PYTHONPATH"] = case.python_path + os.pathsep + variables["PYTHONPATH"]
         launch = Launch(
@@ -179,7 +192,7 @@ class _Hosts:
 
     def check_sends(self) -> None:
         """Start the first host without `--send`, and see whether it names what the case sends."""
-        words = ["thinwire", "run", "--hosts", "2", *self._script("")]
+        words = ["-m", "thinwire", "run", "--hosts", "2", *self._script("")]
         with self._started(0, "listing", words) as first_host:
             _runs.invitation_of(first_host, DEADLINE)
             first_host.ended.wait(5)  # the list may follow the invitation
@@ -199,12 +212,15 @@ class _Hosts:
                 hosts.append(stack.enter_context(self._started(len(hosts), stage, words)))
 
             try:
-                if self.training.side == "torchrun":
-                    start("torch.distributed.run", "--nproc-per-node", "2", *script)
+                if not self.training.has_launcher:
+                    start(*script)
+                elif self.training.side == "torchrun":
+                    start("-m", "torch.distributed.run", "--nproc-per-node", "2", *script)
                 else:
                     sends = [f"--send={path}" for path in self.training.case.send]
-                    start("thinwire", "run", "--hosts", "2", *sends, *script)
-                    start("thinwire", "join", "--yes", _runs.invitation_of(hosts[0], DEADLINE))
+                    start("-m", "thinwire", "run", "--hosts", "2", *sends, *script)
+                    invitation = _runs.invitation_of(hosts[0], DEADLINE)
+                    start("-m", "thinwire", "join", "--yes", invitation)
                 yield hosts
             finally:
                 self._record(stage, hosts)

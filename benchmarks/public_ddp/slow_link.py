@@ -37,6 +37,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from common._code import ROOT, measured_code
 from common._stored_rows import Row, StoredRows
 from public_ddp import _pairs
+from public_ddp._case import NAMED, NEW
 from public_ddp._cases import CASES, PAIRED, UNSEEN
 from public_ddp._programs import EPOCHS
 from public_ddp._resumed_runs import DELAY, LINK, STOP_AFTER, Training, measure
@@ -164,7 +165,11 @@ def stored_pairs(store: StoredRows, name: str) -> _pairs.Comparison:
 
 def stored_tables(store: StoredRows) -> dict[str, str]:
     """The page's tables, by their titles."""
-    known = [name for name in CASES if name not in UNSEEN]
+
+    def names_in(title: str) -> list[str]:
+        return [name for name, case in CASES.items() if case.table == title]
+
+    known = [name for name in names_in("") if name not in UNSEEN]
     has_pairs = {row["settings"]["program"] for row in store.rows() if "paired" in row["settings"]}
     paired = [name for name in CASES if name in PAIRED or name in has_pairs]
     return {
@@ -172,6 +177,8 @@ def stored_tables(store: StoredRows) -> dict[str, str]:
         "programs": stored_table(store, known, is_mixed=False),
         "mixed precision": stored_table(store, known, is_mixed=True),
         "unseen programs": stored_table(store, list(UNSEEN), is_mixed=False),
+        NAMED: stored_table(store, names_in(NAMED), is_mixed=False),
+        NEW: stored_table(store, names_in(NEW), is_mixed=False),
     }
 
 
@@ -197,7 +204,8 @@ def _make_missing(trainings: Iterable[Training], options: argparse.Namespace) ->
 
 
 def run(options: argparse.Namespace) -> int:
-    return _make_missing(_trainings(options.programs, options.sides, options.mixed), options)
+    trainings = _trainings(options.programs, options.sides, options.mixed)
+    return _make_missing((x for x in trainings if x.seed in options.seeds), options)
 
 
 def run_pairs(options: argparse.Namespace) -> int:
@@ -238,6 +246,7 @@ def main() -> int:
 
     runner = commands.add_parser("run", help="make the missing runs")
     runner.set_defaults(call=run)
+    runner.add_argument("--seeds", nargs="+", type=int, choices=SEEDS, default=SEEDS)
     pairer = commands.add_parser("pairs", help="make the missing runs of the paired seeds")
     pairer.set_defaults(call=run_pairs)
     seeds = list(_pairs.SEEDS)

@@ -162,6 +162,11 @@ def test_a_failed_run_stays_in_the_table_until_newer_code_has_run(tmp_path):
     assert "exit codes" not in text
 
 
+def test_each_program_is_in_one_table_of_single_runs(tmp_path):
+    tables = benchmark.stored_tables(benchmark.StoredRows(tmp_path / "runs.jsonl"))
+    assert [title for title in tables if "`multigpu.py`" in tables[title]] == ["named programs"]
+
+
 def test_a_judgement_holds_only_for_the_lines_that_were_read():
     other = a_result(80, lines=[["thinwire: something new"], []])
     assert benchmark._review_key("timm", other) != benchmark._review_key("timm", a_result(80))

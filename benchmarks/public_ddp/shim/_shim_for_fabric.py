@@ -6,7 +6,7 @@ import importlib
 import os
 from typing import Any
 
-from _shim_pace import RANK, SETTINGS, pace
+from _shim_pace import SETTINGS, pace, rank
 from _shim_patching import add_module, after_import, ignore_argument, wrap
 
 SIDE = 7
@@ -41,7 +41,7 @@ def _fit_torch(torch: Any) -> None:
     wrap(torch.nn.MaxPool2d, "__init__", lambda plain, layer, *_, **__: plain(layer, 1))
     ignore_argument(torch.optim.lr_scheduler.ReduceLROnPlateau, "__init__", "verbose")
     pace(torch.nn.Sequential)
-    torch.manual_seed(RANK)  # it has no seed, so its ranks make different models
+    torch.manual_seed(rank())  # it has no seed, so its ranks make different models
 
 
 def _count_devices(cpu: Any) -> None:

@@ -14,15 +14,21 @@ from typing import Any
 from _shim_patching import wrap
 
 SETTINGS = json.loads(os.environ["SHIM"])
-RANK = int(os.environ["RANK"])
 SLOWDOWNS = (1, 3)
 FIXED = 0.1
 """The part of an equal batch's sleep that doesn't shrink with the batch, like a GPU's launches."""
 
 
+def rank() -> int:
+    """A worker that the program itself has started has no variable RANK."""
+    import torch.distributed as dist
+
+    return dist.get_rank() if dist.is_initialized() else int(os.environ.get("RANK", 0))
+
+
 def note(kind: str, **values: float) -> None:
     event = {"kind": kind, "time": time.monotonic(), "process": os.getpid(), **values}
-    with open(f"{SETTINGS['events']}/rank{RANK}.jsonl", "a", encoding="utf-8") as file:
+    with open(f"{SETTINGS['events']}/rank{rank()}.jsonl", "a", encoding="utf-8") as file:
         file.write(json.dumps(event) + "\n")
 
 
@@ -41,7 +47,7 @@ def pace(model_class: type, method: str = "forward", count: Callable[[Any], int]
                 total = sum(param.detach().abs().sum().item() for param in model.parameters())
                 note("start", weights=total)
             size = FIXED + (1 - FIXED) * count(batch) / SETTINGS["batch"]
-            seconds = SETTINGS["sleep"] * SLOWDOWNS[RANK] * size
+            seconds = SETTINGS["sleep"] * SLOWDOWNS[rank()] * size
             note("pass", samples=count(batch), sleep=seconds, cpu=time.thread_time())
             time.sleep(seconds)
         return plain(model, batch, *args, **kwargs)
