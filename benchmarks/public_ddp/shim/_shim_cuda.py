@@ -32,8 +32,9 @@ def pretend_cuda(torch: Any) -> None:
         _answer_program(api, "is_available", True)
         _answer_program(api, "device_count", 2)
     _answer_program(torch.accelerator, "current_accelerator", torch.device("cuda"))
-    _answer_program(torch.accelerator, "set_device_index", None)
-    _answer_program(torch.cuda, "set_device", None)
+    # A launcher may stand between the program and these two, so they do nothing for any caller.
+    wrap(torch.accelerator, "set_device_index", lambda *_, **__: None)
+    wrap(torch.cuda, "set_device", lambda *_, **__: None)
     _answer_program(torch.cuda, "synchronize", None)
     _answer_program(torch.cuda, "max_memory_allocated", 0)
 
