@@ -2,8 +2,10 @@
 
 import os
 import socket
+import threading
 import time
 from dataclasses import replace
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -151,3 +153,21 @@ def test_only_the_rank_is_slowed_and_no_process_is_left_stopped_or_running(tmp_p
             assert launcher.status() != psutil.STATUS_STOPPED
         wait_until(lambda: rank.status() != psutil.STATUS_STOPPED)
     wait_until(lambda: not is_running(rank.pid) and not is_running(launcher.pid))
+
+
+def test_the_slow_host_has_its_speed_although_sleeps_end_late(monkeypatch):
+    is_over = threading.Event()
+    process = SimpleNamespace(is_stopped=False)
+    process.suspend = lambda: setattr(process, "is_stopped", True)
+    process.resume = lambda: setattr(process, "is_stopped", False)
+    seconds = {False: 0.0, True: 0.0}
+
+    def sleep(asked):
+        seconds[process.is_stopped] += asked + 0.001
+        if sum(seconds.values()) > 10:
+            is_over.set()
+
+    clock = SimpleNamespace(sleep=sleep, monotonic=lambda: sum(seconds.values()))
+    monkeypatch.setattr(slowdown, "time", clock)
+    slowdown._take_turns([process], 2 / 3, is_over)
+    assert seconds[False] / sum(seconds.values()) == pytest.approx(2 / 3, abs=0.001)

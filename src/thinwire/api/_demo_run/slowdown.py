@@ -33,8 +33,8 @@ def slowed(launcher: int, word: str, speed: float) -> Iterator[None]:
             with contextlib.suppress(psutil.Error):  # one has ended, and a restart brings others
                 children = psutil.Process(launcher).children(recursive=True)
                 processes = [child for child in children if word in _command_of(child)]
-                while processes and not is_over.is_set():
-                    _take_turn(processes, speed)
+                if processes:
+                    _take_turns(processes, speed, is_over)
 
     thread = threading.Thread(target=slow_down, daemon=True)
     thread.start()
@@ -52,12 +52,17 @@ def _command_of(process: psutil.Process) -> list[str]:
         return []
 
 
-def _take_turn(processes: list[psutil.Process], speed: float) -> None:
+def _take_turns(processes: list[psutil.Process], speed: float, is_over: threading.Event) -> None:
     began = time.monotonic()
-    time.sleep(_TURN)
-    with contextlib.ExitStack() as stack:
-        for process in processes:
-            process.suspend()
-            stack.callback(process.resume)
-        # On a busy PC the turn lasts longer than was asked for, and so must the stop.
-        time.sleep((time.monotonic() - began) * (1 / speed - 1))
+    running = 0.0
+    while not is_over.is_set():
+        resumed = time.monotonic()
+        time.sleep(_TURN)
+        with contextlib.ExitStack() as stack:
+            for process in processes:
+                process.suspend()
+                stack.callback(process.resume)
+            now = time.monotonic()
+            running += now - resumed
+            # Each sleep ends late, which the next stop makes up for.
+            time.sleep(max(began + running / speed - now, 0.0))
