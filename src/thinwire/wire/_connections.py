@@ -148,6 +148,8 @@ class _Mesh:
         self._notes = notes
         self._key = key
         self._relay = relay_address()
+        # Rank 0 has the store on its own host, so it can soon see a request to call back.
+        self._slice = _SLICE if own.rank else _SLICE / 10
         self._pool = ThreadPoolExecutor(2 * self._size)
         self._is_over = threading.Event()
         self._calls: dict[int, Future[_Pair]] = {}
@@ -169,7 +171,7 @@ class _Mesh:
                 return
             if self._accept() or any(other < rank for other in self._calls):
                 checked = time.monotonic()  # each look into the store costs round trips
-            if time.monotonic() - checked < _SLICE:
+            if time.monotonic() - checked < self._slice:
                 continue
             check()
             for contact in absent:
@@ -193,7 +195,7 @@ class _Mesh:
     def _accept(self) -> bool:
         """Whether a rank has called."""
         # While an attempt of this rank is under way, its end must be seen soon.
-        patience = _GLANCE if self._calls or self._relayed else _SLICE
+        patience = _GLANCE if self._calls or self._relayed else self._slice
         callers = _accept_together(self._listener, self._own.token, 2 * self._size, patience)
         for number, sock in callers:
             other = number % self._size
