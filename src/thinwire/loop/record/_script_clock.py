@@ -12,6 +12,7 @@ import contextlib
 import os
 import threading
 import time
+import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from enum import Enum, auto
@@ -51,13 +52,17 @@ class Scheduler:
     """Reads the `Contention` of the thread that makes it. Only Linux tells it."""
 
     def __init__(self) -> None:
-        self._path = f"/proc/self/task/{threading.get_native_id()}/schedstat"
-        self._is_known = os.path.exists(self._path)
+        self._file: int | None = None
+        # It stays open, since each `open` passes all that watches the script's files.
+        with contextlib.suppress(OSError):
+            path = f"/proc/self/task/{threading.get_native_id()}/schedstat"
+            self._file = os.open(path, os.O_RDONLY)
+            weakref.finalize(self, os.close, self._file).atexit = False
         self._background: dict[int, float] = {}  # also of threads that have ended
 
     def read(self) -> Contention:
         """Takes some tens of microseconds."""
-        if not self._is_known:
+        if self._file is None:
             return Contention()
         for thread in threading.enumerate():
             if thread.name.startswith("thinwire") and (number := thread.native_id):
@@ -66,8 +71,7 @@ class Scheduler:
                 with contextlib.suppress(OSError):
                     self._background[number] = time.clock_gettime(~number << 3 | 6)
         try:
-            with open(self._path, "rb", buffering=0) as file:
-                delayed = int(file.read(128).split()[1]) / 1e9
+            delayed = int(os.pread(self._file, 128, 0).split()[1]) / 1e9
         except OSError:  # the thread has ended, and another one ends the training
             return Contention()
         return Contention(delayed, sum(self._background.values()))
