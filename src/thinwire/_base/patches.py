@@ -278,6 +278,8 @@ register(
         "skip",
     ),
     Row(_DDP, "__init__ __call__", "to add the method"),
+    Row("torch.optim.Optimizer", "__new__", "to find the script's optimizers"),
+    Row("torch.optim.lr_scheduler.LRScheduler", "__new__", "to find the script's schedulers"),
     Row("torch.optim.Optimizer", "step add_param_group", "to see a `step` that a script has kept"),
     Row(
         "torch.nn.parallel.distributed",

@@ -8,9 +8,11 @@ classes and modules; none is imported.
 from __future__ import annotations
 
 import contextlib
+import functools
 import gc
 import os
 import sys
+import weakref
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
@@ -21,6 +23,7 @@ from torch.optim import Optimizer
 
 from thinwire._base import clock
 from thinwire._base.advice import worded
+from thinwire._base.patching import substitute
 from thinwire._base.torch_internals import DDP_IGNORED
 from thinwire.loop.base._optimizer import optimized
 from thinwire.loop.observer._listeners import Listener
@@ -88,6 +91,29 @@ def release_frozen(model: nn.Module) -> list[str]:
     return kept
 
 
+_noted: dict[type, weakref.WeakValueDictionary[int, Any]] = {}
+
+
+def note_objects(module: str, name: str) -> None:
+    """Keep a list of a class's objects for `alive`, which then searches no more. A training's first
+    steps ask about ten times, and a search takes 0.1 s with torch alone."""
+    kind: Any = getattr(sys.modules[module], name)
+    if kind in _noted:
+        return
+    objects = weakref.WeakValueDictionary({id(x): x for x in alive(module, name)})
+    _noted[kind] = objects
+
+    # Copies and some subclasses don't call `__init__`. `inspect` must still show its signature.
+    @functools.wraps(kind.__init__)
+    def new(cls: type, /, *args: Any, **kwargs: Any) -> Any:
+        plain: Any = super(kind, cls).__new__  # pyright: ignore[reportArgumentType]
+        made = plain(cls) if plain is object.__new__ else plain(cls, *args, **kwargs)
+        objects[id(made)] = made
+        return made
+
+    substitute(f"{module}.{name}.__new__", staticmethod(new))
+
+
 @clock.setting_up()  # a search of a large heap takes as long as many steps
 def alive(module: str, name: str, beside: object = None, frozen: bool = False) -> list[Any]:
     """The objects of a class, if its module is loaded. Nothing leads from a parameter to its
@@ -99,6 +125,8 @@ def alive(module: str, name: str, beside: object = None, frozen: bool = False) -
     kind = getattr(sys.modules.get(module), name, None)
     if kind is None:
         return []
+    if kind in _noted:
+        return list(_noted[kind].values())
     kinds = [kind]
     for item in kinds:
         kinds += type.__subclasses__(item)

@@ -42,6 +42,7 @@ from thinwire.loop.interface import (
     equalize_by_group,
     hook_of,
     keep_exact,
+    note_objects,
     observer,
     open_hooks,
     optimized,
@@ -96,6 +97,8 @@ def impose(
     wrap = functools.partial(_wrap, spec.name != "ddp", kind in (Auto, Continuous))
     observer.wrapping.listen(Listener.HOOKING, wrap)
     observer.new_parameters.listen(Listener.HOOKING, route_kept_steps)
+    note_objects("torch.optim", "Optimizer")
+    note_objects("torch.optim.lr_scheduler", "LRScheduler")
     add_trainer_callback()
     when_imported("accelerate.accelerator", _watch_accelerators)
     for name in LIGHTNINGS:
