@@ -13,7 +13,7 @@ from thinwire.run._unedited._mailbox import Mailbox
 BEFORE = {"notes.txt": "mine", "runs/exp/log": "old", "output/.keep": "", "archive.bin": "x" * 99}
 
 RANK = """
-import os, shutil, subprocess, sys, tempfile, urllib.request
+import contextlib, os, shutil, subprocess, sys, tempfile, urllib.request
 from pathlib import Path
 from thinwire.run._unedited._created import note_creations
 from thinwire.run._unedited._mailbox import Mailbox
@@ -91,6 +91,19 @@ CASES = {
         os.makedirs('a', exist_ok=True)
         """,
         ["a"],
+    ),
+    "data that are read through links": (
+        """
+        os.makedirs('sets/x', exist_ok=True); os.makedirs('other', exist_ok=True)
+        Path('sets/x/train').write_text('123'); Path('other/val').write_text('123')
+        os.symlink('runs', 'current')
+        with contextlib.suppress(OSError):
+            open('current/train')
+        os.remove('current'); os.symlink('sets/x', 'current'); os.symlink('other/val', 'val')
+        open('current/train').read(), open('val').read()
+        os.remove('current'); os.remove('val')
+        """,
+        [],
     ),
     "caches": (
         """

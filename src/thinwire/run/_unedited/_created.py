@@ -12,6 +12,7 @@ written there during the training, and the ranks have downloaded it or have read
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import linecache
 import os
@@ -36,6 +37,8 @@ _DOWNLOADS = re.compile(r"download|urlretrieve|extract_(archive|member)|://|\b(t
 
 _GUARD = re.compile(r"\bif not\b.*(exists|is_?dir|is_?file)")
 _GUARD_LINES = 3
+
+_KNOWN_FOLDERS = 4096
 
 _MADE, _INSISTS, _DOWNLOADED, _TEMPORARY = "made", "insists", "downloaded", "temporary"
 _BY_COMMAND, _MOVED, _READ = "by command", "moved", "read"
@@ -62,6 +65,7 @@ class _Notes:
         self._originals = originals
         self._unread: set[str] = set()
         self._of_commands: tuple[str, ...] = ()
+        self._real_folder = functools.lru_cache(_KNOWN_FOLDERS)(os.path.realpath)
 
     def on_access(self, access: Access) -> None:
         path = access.path
@@ -70,7 +74,9 @@ class _Notes:
             self._write(path, [_BY_COMMAND, _INSISTS])
             return
         if access.kind in (Kind.READ, Kind.MAY_WRITE) and (self._unread or self._of_commands):
-            self._on_read(os.path.realpath(path))
+            self._on_read(self._resolved(path))
+        if access.kind not in (Kind.READ, Kind.MAY_WRITE):
+            self._real_folder.cache_clear()  # it may be a link that changes
         if access.kind in (Kind.READ, Kind.REMOVE) or os.path.lexists(path):
             return
         self._unread.add(path)
@@ -85,6 +91,13 @@ class _Notes:
         for parent in Path(path).parents:  # as of `mkdir -p`
             if not os.path.lexists(parent):
                 self._write(str(parent), [_MADE])
+
+    def _resolved(self, path: str) -> str:
+        """As `realpath`, which takes too long for each sample's file."""
+        if os.path.islink(path):
+            return os.path.realpath(path)
+        folder, name = os.path.split(path)
+        return os.path.join(self._real_folder(folder), name)
 
     def _on_read(self, path: str) -> None:
         if path in self._unread or path.startswith(self._of_commands):

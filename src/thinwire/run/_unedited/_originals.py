@@ -32,17 +32,18 @@ class Originals:
         self._mailbox = mailbox
         # In the working folder, since a hard link can't lead to another disk.
         self._folder = Path.cwd() / SET_ASIDE / f"originals-{os.getpid()}"
+        self._has_started = False
         self._read: set[Path] = set()  # with their folders
         self._handled: set[Path] = {Path(os.path.realpath(mailbox.folder))}
 
     def on_access(self, access: Access) -> bool:
         """Keep what is about to be lost. Returns whether a kept file or folder is being moved."""
-        path = Path(access.path)
         if access.kind in (Kind.READ, Kind.MAY_WRITE):
-            if not self._mailbox.started.exists():
-                path = Path(os.path.realpath(path))
+            if not self._is_training():
+                path = Path(os.path.realpath(access.path))
                 self._read.update([path, *path.parents])
             return False
+        path = Path(access.path)
         is_moved = access.kind is Kind.MOVE and self._keep(Path(access.source), link=True)
         if not os.path.lexists(path):
             self._handled.add(path)
@@ -52,8 +53,13 @@ class Originals:
             self._keep(path, link=False)
         return is_moved
 
+    def _is_training(self) -> bool:
+        """A loader asks for each sample's file, so the answer is kept."""
+        self._has_started = self._has_started or self._mailbox.started.exists()
+        return self._has_started
+
     def _keep(self, path: Path, link: bool) -> bool:
-        if not (path in self._read or self._mailbox.started.exists()):
+        if not (path in self._read or self._is_training()):
             return False
         if not self._handled.isdisjoint([path, *path.parents]):  # it is new, or kept already
             return False
