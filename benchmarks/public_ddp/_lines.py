@@ -9,9 +9,10 @@ from pathlib import Path
 _RANKS = r"thinwire: "
 """A script's progress bar may stand before it on the same line."""
 _LAUNCHER = r"^(error: |warning: |stopping: |not sent |each machine that joins |sending |host\d )"
+_RESTART = r"^(the script starts again|the script has failed in|unequal batches have failed)"
 _WARNING = r"(?<=\d: )(?!(User|Future|Deprecation|PossibleUser)Warning)[A-Z][a-z]+[A-Z]\w+: "
 """Python prints a file, a line and the warning's class. thinwire has classes of its own."""
-_OWN = re.compile(f"({_RANKS}|{_LAUNCHER}|{_WARNING}).*")
+_OWN = re.compile(f"({_RANKS}|{_LAUNCHER}|{_RESTART}|{_WARNING}).*")
 _WAITING = "waits for its own round"
 
 

@@ -49,7 +49,7 @@ def _write_split(root: Path, split: str, count: int, rng: np.random.Generator) -
                 "iscrowd": 0,
             }
         )
-    categories = [{"id": number} for number in (1, 2, 3)]
+    categories = [{"id": number, "name": str(number)} for number in (1, 2, 3)]
     content = {"info": {}, "images": images, "annotations": annotations, "categories": categories}
     (root / f"annotations/instances_{split}2017.json").write_text(json.dumps(content), "utf-8")
 
