@@ -354,6 +354,21 @@ def test_a_remark_on_the_working_folder_says_more_than_a_dot(project):
     ]
 
 
+def test_the_ranks_get_the_data_that_an_experiments_file_names(project):
+    project({"t.py": "", "exps/tiny.py": "Boxes('sets/boxes')", "sets/boxes/a.jpg": ""})
+    bundle = make_bundle(["t.py", "-f", "exps/tiny.py"], for_ranks=True)
+    assert sent(bundle) == ["exps/tiny.py", "sets/boxes/a.jpg", "t.py"]
+
+
+def test_a_folder_that_only_a_variable_names_is_offered_and_not_sent(project, monkeypatch):
+    project(dict.fromkeys(["t.py", "scans/a.npz", "results/a.txt", "letters/a.txt"], ""))
+    for name, value in {"SCANS": "scans", "RESULTS": "results", "OLDPWD": "letters"}.items():
+        monkeypatch.setenv(name, os.path.abspath(value))
+    bundle = make_bundle(["t.py"], for_ranks=True)
+    assert sent(bundle) == ["t.py"]
+    assert bundle.remarks == ["not sent (a setting may mean it; --send adds it): scans"]
+
+
 TOKEN = "hf_" + "aB" * 17
 KEYS = {
     **dict.fromkeys(["id_rsa", "credentials.json", "Kaggle.JSON", "prod.env", "hf_token.txt"], ""),

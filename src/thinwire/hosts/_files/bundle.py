@@ -296,6 +296,7 @@ class _Collector:
             self._add_read(read)
         if self._for_ranks:
             self._add_named(command[len(program) :])
+            self._doubtful.update(dict.fromkeys(self._folders_in_variables()))
         named = named_in_code(self._imports.texts, selection)
         self._add_package_data(named)
         named = self._unsent(named)
@@ -474,6 +475,8 @@ class _Collector:
     def _add_named(self, arguments: Sequence[str]) -> None:
         """Take what the code names, and what the settings and tables among that name."""
         selection = self._selection
+        # An argument may have named further code, such as an experiment's file.
+        self._uses = self._imports.uses(self._imports.files)
         files, folders = inputs_named(self._imports, self._uses, arguments, selection)
         # Settings first, since they name the output folder. Only then can it be left out.
         settings = [x for x in files if is_settings(x) and not selection.why_not(x)]
@@ -501,6 +504,14 @@ class _Collector:
             if len(x.parts) > beside or x.parent != self._root or SAMPLE.fullmatch(x.name)
         ]
         self._add_guess(selection.candidates(filter(selection.holds, rows)))
+
+    def _folders_in_variables(self) -> list[Path]:
+        """An installed program may find its data by a variable. Most variables are for other
+        programs, so such a folder is only named, and the user decides."""
+        values = (value for name, value in os.environ.items() if name != "OLDPWD")
+        folders = map(self._selection.absolute, filter(os.path.isdir, values))
+        inner = (x for x in folders if self._root in x.parents and x not in self._on_path)
+        return [x for x in inner if not (self._selection.why_not(x) or is_output_folder(x))]
 
     def _add_guess(self, candidates: Iterable[Candidate]) -> None:
         """A guess must not stop the run. The list then names its files as not sent."""
