@@ -49,6 +49,7 @@ def work(rank, size):
 PROGRAMS = {
     "spawn": "mp.spawn(work, (size,), nprocs=size)",
     "only with several": "mp.spawn(work, (size,), nprocs=size) if size > 1 else None",
+    "by the variable": "assert size == 3; mp.spawn(work, (size,), nprocs=size)",
     "LOCAL_RANK": "work(int(os.environ['LOCAL_RANK']), size)",
 }
 
@@ -57,9 +58,10 @@ PROGRAMS = {
 def test_a_host_with_one_gpu_and_one_with_two_look_like_one_machine(tmp_path, monkeypatch, program):
     monkeypatch.setenv("PYTHONPATH", os.path.dirname(standin.__file__), prepend=os.pathsep)
     first, joiner = (Pc(tmp_path, name, torch=True) for name in ("first", "joiner"))
-    main = (
-        f"if __name__ == '__main__':\n    size = torch.cuda.device_count()\n    {PROGRAMS[program]}"
-    )
+    count = "torch.cuda.device_count()"
+    if program == "by the variable":
+        count = "len(set(os.getenv('CUDA_VISIBLE_DEVICES').split(',')))"
+    main = f"if __name__ == '__main__':\n    size = {count}\n    {PROGRAMS[program]}"
     first.write({"train.py": WORK + main})
     try:
         options = ("--method", "ssgd", "--processes", 1, "--no-send")

@@ -314,6 +314,7 @@ register(
     Row("torch.utils.data.DistributedSampler", "__init__", _ONE_MACHINE),
     Row("torch.cuda", "device_count set_device current_device", _ONE_MACHINE, "skip"),
     Row("torch.accelerator", "device_count", _ONE_MACHINE, "skip"),
+    Row("os._Environ", "__getitem__", _ONE_MACHINE, "skip"),
     *(
         Row(f"torch.{module}", "_get_device_index", _GPU_NUMBERS, "warn")
         for module in ("cuda", "cuda._utils", "cuda.memory", "nn.parallel.distributed")

@@ -17,6 +17,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 import os
+import sys
 import time
 from collections.abc import Callable
 from datetime import timedelta
@@ -47,6 +48,11 @@ _OPENERS = (
     "torch.distributed.device_mesh",
 )
 """The modules that have `init_process_group` under its name."""
+
+_VISIBLE = "CUDA_VISIBLE_DEVICES"
+
+_LOOK_UPS = ("getenv", "get", "__contains__")
+"""The functions by which `os` passes on a question for one variable."""
 
 _PATIENCE = 30.0
 """Seconds for which an early error waits until the other ranks have shown their habits."""
@@ -88,6 +94,8 @@ class Machine:
         self._may_restart = may_restart
         self._local_rank = local_rank(self.rank)
         self._variables = {name: os.environ[name] for name in _OF_LAUNCHER if name in os.environ}
+        self._visible = os.environ.get(_VISIBLE)
+        self._true_count = torch.cuda.device_count
         self._pid = os.getpid()
         self._sampled: set[int] = set()  # the ranks that the script has given to samplers
         self._watching = contextlib.ExitStack()
@@ -100,6 +108,7 @@ class Machine:
             self._watching.callback(patch(f"{module}.init_process_group", self._open_group))
         for module in ("torch.cuda", "torch.accelerator"):
             self._watching.callback(patch(f"{module}.device_count", self._count))
+        self._watching.callback(patch("os._Environ.__getitem__", self._get_variable))
         if self.is_one:
             self._show_one_machine()
         elif self.rank != self._local_rank:
@@ -147,8 +156,30 @@ class Machine:
         return self.rank if _is_scripts_own(caller()) else index
 
     def _count(self, plain: Any) -> int:
-        count = plain()
+        return self._shown_count(plain(), caller())
+
+    def _get_variable(self, plain: Any, variables: Any, name: Any) -> Any:
+        """A program may count its GPUs by CUDA_VISIBLE_DEVICES, and else by nvidia-smi. The
+        variable itself stays as it is, since CUDA and the program's children go by it."""
+        if variables is not os.environ or name != _VISIBLE or self.has_group:
+            return plain(variables, name)
         frame = caller()
+        while frame.f_back is not None and frame.f_code.co_name in _LOOK_UPS:
+            frame = frame.f_back
+        value = None
+        with contextlib.suppress(KeyError):
+            value = plain(variables, name)
+        # The standard library copies all variables, and a script knows what it has set itself.
+        is_asked = package_of(frame) not in ("torch", "thinwire", *sys.stdlib_module_names)
+        if is_asked and value == self._visible:
+            count = self._true_count()
+            if (shown := self._shown_count(count, frame)) > count:
+                own = value.split(",")[:count] if value else []
+                others = [str(index) for index in range(shown) if str(index) not in own]
+                return ",".join([*own, *others][:shown])
+        return plain(variables, name)
+
+    def _shown_count(self, count: int, frame: FrameType) -> int:
         if not count or package_of(frame) in ("torch", "thinwire"):
             return count
         if self.is_one:
