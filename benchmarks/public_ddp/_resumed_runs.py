@@ -282,10 +282,6 @@ def _run_and_stop(hosts: _Hosts) -> None:
 
         _runs.wait_until(is_due, processes, DEADLINE)
         os.killpg(processes[0].pid, signal.SIGINT)  # a terminal signals the whole group
-        if not hosts.training.has_launcher:
-            # Such a program may hang then, as nnU-Net does. Its user kills it.
-            processes[0].ended.wait(5)
-            return
         processes[0].ended.wait(GRACE)
     if None in hosts.result["stopped"]["codes"]:
         raise RunError("a host went on after Ctrl-C")

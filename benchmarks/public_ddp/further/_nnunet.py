@@ -1,4 +1,4 @@
-"""nnU-Net, an installed package that finds its folders by variables, and spawns its ranks.
+"""nnU-Net, an installed package that finds its folders by variables.
 
     pip install --no-deps --target CLONES/site-nnunet nnunetv2==2.9.2 acvl-utils batchgenerators \\
         batchgeneratorsv2==0.3.6 dynamic-network-architectures blosc2 ndindex msgpack SimpleITK \\
@@ -6,8 +6,9 @@
         seaborn matplotlib contourpy cycler fonttools kiwisolver pyparsing
 
 The data are what its preprocessing leaves, with plans for a U-Net of three levels on 16 pixels a
-side. Its loss sums the Dice score over all ranks' samples, as in its plans for 2D. Each host's
-installation sets its variables. The shim gives it short epochs, and a checkpoint after each.
+side. They turn `batch_dice` off, which has six collectives in each step. Each host's installation
+sets its variables. The shim gives it short epochs, a checkpoint after each, and no plots.
+It gets its command for torchrun, since it refuses `-num_gpus` under any launcher.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ CONFIGURATION = {
         "arch_kwargs": NETWORK,
         "_kw_requires_import": ["conv_op", "norm_op", "nonlin"],
     },
-    "batch_dice": True,
+    "batch_dice": False,
 }
 DESCRIPTIONS = {
     "nnUNetPlans": {
@@ -112,14 +113,14 @@ CASE = Case(
         title="nnU-Net",
         repository="",
         commit="2.9.2",
-        command="-m nnunetv2.run.run_training 1 2d 0 -num_gpus 2",
+        command="-m nnunetv2.run.run_training 1 2d 0",
         write_data=discs,
         batch=BATCH,
     ),
     shipped="results/*/*/fold_0/checkpoint_[lf]*",
     resume="--c",
+    send=("data",),
     variables={"nnUNet_preprocessed": "data", "nnUNet_results": "results"},
-    starts_ranks=True,
     needs_cuda=True,
     metric=LOSS,
     table=NAMED,

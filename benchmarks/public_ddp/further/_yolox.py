@@ -33,7 +33,7 @@ class Exp(Base):
         super().__init__()
         self.exp_name = "tiny"
         self.num_classes = 3
-        self.data_dir = "data"
+        self.data_dir = "data/boxes"
         self.data_num_workers = 0
         self.input_size = self.test_size = (32, 32)
         self.multiscale_range = 0
@@ -53,7 +53,7 @@ class Exp(Base):
 
 
 def write_data(folder: Path, num_samples: int) -> None:
-    _detection.write_data(folder, num_samples)
+    _detection.write_data(folder / "boxes", num_samples)
     (folder / "tiny.py").write_text(EXPERIMENT, "utf-8")
 
 

@@ -12,7 +12,7 @@ VARIABLES = {
     "nnUNet_preprocessed": "data",
     "nnUNet_results": "results",
     "nnUNet_compile": "false",  # the CUDA stand-in lacks Inductor
-    "nnUNet_n_proc_DA": "1",
+    "nnUNet_n_proc_DA": "0",
     "nnUNet_def_n_proc": "1",
 }
 
@@ -26,6 +26,7 @@ def _shorten(module: Any) -> None:
         plain(trainer)
 
     wrap(module.nnUNetTrainer, "initialize", initialize)
+    wrap(module.MetaLogger, "plot_progress_png", lambda *_: None)
 
 
 def prepare() -> None:

@@ -40,7 +40,7 @@ def score(file: str) -> Any:
     model = experiment.get_model()
     model.load_state_dict(torch.load(file, map_location="cpu")["model"])
     transform = TrainTransform(flip_prob=0, hsv_prob=0)
-    split = ("data/held_out", "instances_val2017.json", "val2017")
+    split = ("data/boxes/held_out", "instances_val2017.json", "val2017")
     boxes = COCODataset(*split, experiment.input_size, transform)
     images, targets, *_ = next(iter(torch.utils.data.DataLoader(boxes, len(boxes))))
     model.eval()
