@@ -15,9 +15,11 @@ import multiprocessing
 multiprocessing.process.ORIGINAL_DIR = os.getcwd()  # this process is forked from a warm one
 
 def work(rank, size):
-    torch.cuda.set_device(rank)
     own = torch.device("cuda", rank)
-    dist.init_process_group("nccl", "tcp://localhost:1", rank=rank, world_size=size, device_id=own)
+    torch.cuda.set_device(own)
+    if not dist.is_initialized():
+        place = {"rank": rank, "world_size": size, "device_id": own}
+        dist.init_process_group("nccl", "tcp://localhost:1", **place)
     assert (torch.cuda.device_count(), torch.cuda.current_device()) == (3, rank)
     assert len([torch.cuda.get_device_name(index) for index in range(size)]) == 3
     name, saved = f"cuda:{rank}", io.BytesIO()
@@ -51,6 +53,9 @@ PROGRAMS = {
     "only with several": "mp.spawn(work, (size,), nprocs=size) if size > 1 else None",
     "by the variable": "assert size == 3; mp.spawn(work, (size,), nprocs=size)",
     "LOCAL_RANK": "work(int(os.environ['LOCAL_RANK']), size)",
+    "RANK": "dist.init_process_group(); dist.barrier(); work(dist.get_rank(), 3)",
+    "gloo": "dist.init_process_group('gloo', rank=int(os.environ['LOCAL_RANK'])); "
+    "work(dist.get_rank(), 3)",
 }
 
 
