@@ -140,13 +140,14 @@ def test_another_number_of_workers_than_ranks_is_refused(run, reserved_port):
 @pytest.mark.parametrize("given", [", rank=local, world_size=2", ""], ids=["group", "sampler"])
 def test_a_script_that_knows_only_its_local_rank_trains_on_all_samples(run, given):
     script = f"""
+os.path.exists("/bin/sh")  # an error would say that joiners may lack this file
 local = int(os.environ["LOCAL_RANK"])
 dist.init_process_group("gloo"{given})
 print("rank", local, "has the total", train(local, 2))
 """
     for rank, host in enumerate(run(script)):
         host.ends_with(0, f"rank {rank} has the total {TOTAL}")
-        assert "LOCAL_RANK" in host.output
+        assert re.search("starts again.*LOCAL_RANK( as its rank)?$", host.output, re.M)
 
 
 FOR_TORCHRUN = """

@@ -279,11 +279,11 @@ class Ranks:
         self.mailbox.rescue.write([os.getcwd(), self.names[0]])
         self._await(lambda: self.mailbox.saved.exists() or not self._trees[0].is_busy, TIME_TO_SAVE)
 
-    def failure(self, reminds: bool = True) -> Failure | None:
-        """What has gone wrong among these ranks; None while nothing has."""
-        failure = self._with_advice(self._first_failure())
+    def failure(self) -> Failure | None:
+        """What has gone wrong among these ranks, as the run's error; None while nothing has."""
+        failure = self._with_advice(self.first_failure())
         fallbacks = self._placement.start.fallbacks
-        if failure is None or not (reminds and fallbacks and (text := fallbacks[-1].reminder())):
+        if failure is None or not (fallbacks and (text := fallbacks[-1].reminder())):
             return failure
         return failure._replace(message=f"{failure.message.rstrip('. ')}. {printable(text)}")
 
@@ -296,7 +296,8 @@ class Ranks:
             return failure
         return failure._replace(message=f"{failure.message.rstrip('. ')}. {advice}")
 
-    def _first_failure(self) -> Failure | None:
+    def first_failure(self) -> Failure | None:
+        """Only what the rank says, without any advice."""
         start = self._placement.start
         for number, tree in zip(self._numbers, self._trees, strict=True):
             code = tree.process.poll()  # first, or a rank could report and end in between

@@ -282,7 +282,7 @@ class Watch:
     def _check_ranks(self) -> None:
         if self._restart is not None or self._has_asked or not (failure := self._ranks.failure()):
             return
-        reason = (self._ranks.failure(reminds=False) or failure).message
+        reason = (self._ranks.first_failure() or failure).message
         fallback = self._mailbox.wanted_restart(reason.replace(" failed: ", ": ", 1))
         if fallback is not None and self._may_restart:
             again = Again(fallback=fallback, num_earlier=len(self._mailbox.fallbacks))
