@@ -332,6 +332,6 @@ class ScriptCheckpoints:
                 code=". If this run resumes, load its checkpoint after tw.ddp_hook()", flags=""
             )
             tell(
-                f"the optimizer has a state, but {type(self._hook.method).__name__} starts without "
+                "the optimizer keeps the state that it has, but the method itself starts without "
                 f"one{advice if current_launch().method is None else ''}"
             )
