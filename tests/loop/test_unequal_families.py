@@ -242,6 +242,30 @@ def test_a_gans_local_steps_are_averaged_by_each_models_own_weights():
 
 
 @on_hosts
+@pytest.mark.parametrize("is_coupled", [False, True])
+def test_a_gan_is_told_the_cost_of_equal_steps_only_if_its_batches_stay_equal(is_coupled):
+    """Other work delays the shares, so `auto` chooses its method before they come."""
+    with unequal() as run, contextlib.ExitStack() as hooks:
+        models, optimizers = zip(wrapped(run), wrapped(run), strict=True)
+        for model in models:
+            hooks.enter_context(tw.ddp_hook(model, method="auto", deadline=60))
+        generator, critic = models
+        batches = one_loader(DistributedSampler(DATA), range(1))
+        for step, (_, x, y) in enumerate(itertools.islice(batches, 20)):
+            run.fixed[0] = 1.0 if step in (3, 4) else 0.0
+            fake = generator(x)
+            critic(fake.detach()).square().mean().backward()
+            optimizers[1].step()
+            errors = fake @ y.T if is_coupled else fake - y
+            errors.square().mean().backward()
+            optimizers[0].step()
+            for optimizer in optimizers:
+                optimizer.zero_grad()
+    assert gathered(len(x)) == ([16, 16] if is_coupled else [24, 8])
+    assert ("by speed would be 2.0 times as fast" in run.told) == is_coupled
+
+
+@on_hosts
 def test_other_work_during_the_first_timed_steps_does_not_cost_the_shares():
     with unequal() as run:
         model, optimizer = wrapped(run)

@@ -107,6 +107,7 @@ class Chooser:
         self._usual_wait = 0.0
         self._had_doubts = False
         self._cause = ""
+        self._untold_gain = 1.0  # of steps by speed
 
     def adopt(self, saved: str, size: int, steps: int) -> None:
         """See `Choosing`. The rounds that an earlier release has chosen stay to the end."""
@@ -182,6 +183,7 @@ class Chooser:
         if self.pending:
             self._time_first_step()
             return
+        self._tell_of_equal_steps()
         if self._is_reviewing and not self._first.method.follows_speed:
             self._timer.end()
         if isinstance(self._first.method, Continuous) and self._signs.is_watching:
@@ -226,14 +228,20 @@ class Chooser:
             brief = self._briefly(advice, opening, is_link_new=False)
         elif situation.by_speed:
             text = f"faster ranks take more steps, which is up to {gain:.1f} times as fast."
-        obstacle = self._division.step_obstacle
-        if gain >= _UNEVEN and obstacle and self._wants_speed:
-            hint = obstacle.remedy or f"this script keeps equal steps, because {obstacle.reason}"
-            benefit = f"by speed would be {gain:.1f} times as fast: {hint}."
-            text += f" Steps {benefit}"
-            brief.append(f"steps {benefit}")
         if text:
-            self._say(text.strip(), brief)
+            self._say(text, brief)
+        self._untold_gain = gain
+        self._tell_of_equal_steps()
+
+    def _tell_of_equal_steps(self) -> None:
+        """Say what they cost, once it is clear that larger batches won't bring that gain."""
+        if self._untold_gain < _UNEVEN or self._division.may_resize:
+            return
+        gain, self._untold_gain = self._untold_gain, 1.0
+        obstacle = self._division.step_obstacle
+        if obstacle and self._wants_speed:
+            hint = obstacle.remedy or f"this script keeps equal steps, because {obstacle.reason}"
+            self._say(f"steps by speed would be {gain:.1f} times as fast: {hint}.")
 
     def _briefly(self, advice: Advice, opening: str, is_link_new: bool) -> list[str]:
         journal = self._first.journal

@@ -167,6 +167,7 @@ class Balancer:
         self._trial.work.on_stage()
         hook.division.sizes = self._sizes
         hook.division.batch_obstacle = self.division.batch_obstacle
+        hook.division.may_resize = True
         self.division = hook.division
         self.meetings = Meetings(hook, self.reporter, self._meet, self.leave)
         for further in self.models[1:]:

@@ -59,6 +59,7 @@ class Division:
         speeds: each rank's steps a second, as timed for the choice of a method; empty without one.
         has_gone_by_speed: whether the ranks have begun to take different numbers of steps.
         batch_obstacle: why the batches' sizes don't follow the speeds; None while they may.
+        may_resize: whether the batches' sizes follow the speeds, or may yet come to.
         check_steps: finds an obstacle in the steps that nothing has watched one by one.
     """
 
@@ -68,6 +69,7 @@ class Division:
         self.speeds: Sequence[float] = ()
         self.has_gone_by_speed = False
         self.batch_obstacle: Obstacle | None = None
+        self.may_resize = False
         remedy = worded(
             code="write the loop with tw.rounds()",
             flags="they need Transformers' Trainer, or a DDP loop over a plain DataLoader",
@@ -96,12 +98,14 @@ class Division:
         self.sizes = first.sizes
         self.batch_factor = first.batch_factor
         self.batch_obstacle = first.batch_obstacle
+        self.may_resize = first.may_resize
 
     def keep_batches_equal(self, obstacle: Obstacle) -> None:
         """The batches are equal, or are about to be."""
         self.sizes = ()
         self.batch_factor = None
         self.batch_obstacle = obstacle
+        self.may_resize = False
 
     def keep_steps_equal(self, obstacle: Obstacle | None) -> None:
         """Say why the loop can't take steps by speed. With None, `auto` may choose them."""
