@@ -6,6 +6,7 @@ import functools
 from collections.abc import Callable, Sequence
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 
+from thinwire._base.fibers import inside_backward
 from thinwire._base.patching import this_thread
 from thinwire.loop.observer._listeners import Listener
 
@@ -28,7 +29,7 @@ class Event(Generic[Function]):
         attach: wraps what causes the event, and returns how to undo that. An event that thinwire's
             own code tells needs none.
         by_name: whether scripts import those functions by name. Each new listener then has them
-            looked for again, and hears only of the calls in its own thread.
+            looked for again, and hears only of its own thread and of backward passes.
 
     Attributes:
         functions: those of the present listeners, in order.
@@ -85,6 +86,13 @@ class Event(Generic[Function]):
     def around(self, plain: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Make a call inside the listeners. Each gets what it is to call, and the arguments."""
         for entry in self._inside_out:
-            if not self._by_name or entry.thread == this_thread():
+            if not self._by_name or _acts_for(entry.thread):
                 plain = functools.partial(entry.function, plain)
         return plain(*args, **kwargs)
+
+
+def _acts_for(thread: tuple[int, int]) -> bool:
+    """Whether the caller does that thread's work. On an accelerator a backward pass has a thread of
+    its own, for which the script waits. Its waits for other ranks are no computing either."""
+    caller = this_thread()
+    return caller == thread or (caller[0] == thread[0] and inside_backward())
