@@ -211,6 +211,21 @@ def one_scaler(rank: int, method: str = "ssgd") -> str:
     return "nothing was said"
 
 
+def kept_step(rank: int) -> tuple[str, bool]:
+    """The error, and whether the weights are still the first ones."""
+    model, optimizer = pair()
+    step, first = optimizer.step, flat(model)
+    try:
+        with tw.distribute(model, optimizer, method="ssgd"):
+            model(samples(rank)[0]).sum().backward()
+            step()
+    except InputError as error:
+        is_untouched = flat(model) == first
+        step()  # the optimizer is an ordinary one again
+        return str(error), is_untouched
+    return "nothing was said", False
+
+
 def everything(rank: int, size: int) -> dict[str, Any]:
     torch.set_num_threads(1)
     compiled(rank)
@@ -221,6 +236,7 @@ def everything(rank: int, size: int) -> dict[str, Any]:
         "norms": norms(rank),
         "own layer": clipped_with_own_layer(rank),
         "astray": astray(rank),
+        "kept step": kept_step(rank),
         "counted": counted(rank),
         "local": {m: [local_overflow(rank, m, way) for way in WAYS] for m in LOCAL},
         "uneven": uneven_scaled(rank),
@@ -238,6 +254,14 @@ def found() -> list[dict[str, Any]]:
 
 
 distributed = pytest.mark.distributed
+
+
+@distributed
+def test_a_step_that_was_taken_before_the_method_is_refused(found):
+    for result in found:
+        error, is_untouched = result["kept step"]
+        assert "each rank would train by itself" in error
+        assert is_untouched
 
 
 @distributed

@@ -17,6 +17,7 @@ import torch
 
 from thinwire._base.patching import substitute
 from thinwire._base.torch_internals import STEP_SCHEDULED, STEP_UNSCALES, set_compiler
+from thinwire.errors import InputError
 from thinwire.loop.observer import _listeners as order
 from thinwire.loop.observer._compiler import call_with, passing_on, uncompiled, wrap
 from thinwire.loop.observer._events import Event
@@ -24,6 +25,12 @@ from thinwire.loop.observer._events import Event
 _Call: TypeAlias = Callable[[], object]
 
 _ROUTED = "_thinwire_routed"
+
+_KEPT_STEP = (
+    "the script calls a `step` that it has taken from its optimizer before the method began, as in "
+    "`step = optimizer.step`, so each rank would train by itself. Take it after tw.distribute() or "
+    "tw.ddp_hook()"
+)
 
 _patches: dict[int, OptimizerPatch] = {}
 """By the `id` of an optimizer: the patch that takes its own step."""
@@ -100,6 +107,12 @@ class OptimizerPatch:
         def zero_grad(optimizer: torch.optim.Optimizer, set_to_none: bool = True) -> None:
             on_zero_grad(set_to_none)
 
+        @uncompiled
+        def refuse_kept_step(*_: Any) -> None:
+            """torch tells of any step, but lets no hook replace it; see `route_kept_steps`."""
+            if not self._is_updating and _patches.get(id(self.optimizer)) is self:
+                raise InputError(_KEPT_STEP)
+
         # A learning-rate scheduler wraps `step` by its __func__, and marks what it has wrapped.
         if getattr(self.plain_step, STEP_SCHEDULED, False):
             step.__dict__[STEP_SCHEDULED] = True
@@ -110,8 +123,9 @@ class OptimizerPatch:
         ]
         self._step = step
         _patches.setdefault(id(own), self)
-        self._on_load = own.register_load_state_dict_post_hook(_match_strides)
+        self._hooks = [own.register_load_state_dict_post_hook(_match_strides)]
         if several:
+            self._hooks.append(own.register_step_pre_hook(refuse_kept_step))
             own.__dict__[STEP_UNSCALES] = False
 
     def update(self, is_trial: bool = False) -> None:
@@ -137,7 +151,8 @@ class OptimizerPatch:
 
     def end(self) -> None:
         """Make the optimizer ordinary again."""
-        self._on_load.remove()
+        for hook in self._hooks:
+            hook.remove()
         if _patches.get(id(self.optimizer)) is self:
             del _patches[id(self.optimizer)]
         for undo in self._patches:  # where somebody has wrapped ours since, it stays and passes on
