@@ -276,12 +276,15 @@ def _save(trainer: Any, save: Callable[..., Any], *args: Any, **kwargs: Any) -> 
 
 
 def _warn_of_broadcast(trainer: Any) -> None:
+    launch = current_launch()
+    if launch.method or launch.default:  # the launcher has replaced DDP's broadcast itself
+        return
     if "to_kwargs" not in getattr(trainer.accelerator.ddp_handler, "__dict__", ()):
         size = format_size(sum(param.nbytes for param in trainer.model.parameters()))
         warnings.warn(
             f"thinwire: with transformers {__version__}, DDP sends the whole model ({size}) to "
-            "every rank at each start, frozen weights too. With 5.3 or later only weights that "
-            "differ are sent: pip install -U transformers",
+            "every rank at each start, frozen weights too. With 5.5.4 or later, or under "
+            "`thinwire run`, only weights that differ are sent",
             stacklevel=2,
         )
 
@@ -292,7 +295,7 @@ def _warn_of_double_division(trainer: Any) -> None:
         warnings.warn(
             f"thinwire: the Trainer of transformers {__version__} divides gradients by "
             f"gradient_accumulation_steps twice, with or without thinwire, so they are {batches} "
-            "times too small: pip install -U 'transformers>=5.5.4'",
+            "times too small. Version 5.5.4 has the fix",
             stacklevel=2,
         )
 
