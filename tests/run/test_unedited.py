@@ -144,7 +144,7 @@ def trained(folder, script, method):
     return first
 
 
-def local_sgd(every, stages=1):
+def local_sgd(every, stages=1, exact_steps=0):
     """The DDP script by hand: two models, averaged every so many steps and after each stage."""
     torch.manual_seed(0)
     rows, net = torch.randn(184, 8), torch.nn.Linear(8, 8)
@@ -155,7 +155,7 @@ def local_sgd(every, stages=1):
         loss = (x @ params[0].mT + params[1][:, None] - x).square().mean(dim=(1, 2)).sum()
         for param, grad in zip(params, torch.autograd.grad(loss, params), strict=True):
             param.data -= 0.1 * grad
-            if step % every == 0 or step == len(batches):
+            if step <= exact_steps or (step - exact_steps) % every == 0 or step == len(batches):
                 param.data[:] = param.data.mean(dim=0)
     return params[0].data[0]
 
@@ -241,6 +241,24 @@ torch.distributed._broadcast_coalesced = lambda group, xs, *a: (
     trained(tmp_path, frozen + WRAP + check + "train(model, optimizer)" + SAVE, LOCAL)
 
 
+@pytest.mark.usefixtures("frameworks")
+def test_an_old_trainer_sends_only_what_differs_and_gets_no_advice_to_upgrade(tmp_path):
+    """Before 5.3, the Trainer makes the settings of DDP only when it wraps the model."""
+    old = """
+from thinwire.integrations.transformers import _callback
+_callback._skip_initial_broadcast = lambda trainer: None
+sizes, broadcast = [], torch.distributed._broadcast_coalesced
+def counting(group, tensors, *args):
+    sizes.extend(tensor.numel() for tensor in tensors)
+    return broadcast(group, tensors, *args)
+torch.distributed._broadcast_coalesced = counting
+"""
+    script = old + TRAINER + "assert not sizes, sizes"
+    codes, output = ranks(tmp_path, script, "--method", LOCAL, "t.py")
+    assert codes == [0, 0], output
+    assert "DDP sends the whole model" not in output
+
+
 def test_everything_after_a_module_is_its_own(tmp_path):
     script = "print('GOT', __name__, sys.argv[1:])" + DDP
     theirs = ["--method", "x", "--", "-m", "--cluster", "c", "--seed", "3"]
@@ -281,12 +299,55 @@ optimizer.register_step_pre_hook(exchange)
 
 
 @pytest.mark.parametrize(
-    ("setup", "exchange"), [(WRAP, EACH_GRADIENT), (IN_OPTIMIZER, "")], ids=["kohya", "nanochat"]
+    ("setup", "exchange", "method"), [(WRAP, EACH_GRADIENT, "ssgd"), (IN_OPTIMIZER, "", "auto")]
 )
-def test_auto_lets_a_script_sum_its_gradients_by_itself(tmp_path, setup, exchange):
-    codes, output = ranks(tmp_path, OWN_EXCHANGE.format(setup=setup, exchange=exchange), "t.py")
+def test_a_script_may_sum_its_gradients_by_itself(tmp_path, setup, exchange, method):
+    script = OWN_EXCHANGE.format(setup=setup, exchange=exchange)
+    codes, output = ranks(tmp_path, script, "--method", method, "t.py")
     assert codes == [0, 0], output
     assert output.count("sums its gradients by itself") == 1
+
+
+def test_auto_takes_over_the_sums_of_a_script_that_bypasses_its_wrapper(tmp_path):
+    fast_link = SLOW_LINK.replace("exchange=1.0", "exchange=1e-6")
+    script = OWN_EXCHANGE.format(setup=fast_link + WRAP, exchange=EACH_GRADIENT)
+    codes, output = ranks(tmp_path, script, "t.py")
+    assert codes == [0, 0], output
+    assert "t.py trains with auto" in output
+
+
+AS_KOHYA = """
+import torch.distributed as dist
+dist.init_process_group("gloo")
+model = nn.parallel.DistributedDataParallel(nn.ModuleList([net]))
+for x in rows[rank::2].split(4):
+    loss_of(net, x).backward()
+    for param in net.parameters():
+        total = param.grad.clone()
+        dist.all_reduce(total)
+        param.grad = total / 2
+    counts = torch.full_like(net.bias, rank + 1)
+    dist.all_reduce(counts)
+    assert counts.tolist() == [3] * 8
+    optimizer.step()
+    optimizer.zero_grad()
+if rank == 0:
+    torch.save(model.module.state_dict(), "parts.pt")
+    torch.save({"weight": torch.load("parts.pt")["0.weight"]}, "saved.pt")
+dist.destroy_process_group()
+"""
+
+
+def test_a_script_that_calls_only_parts_of_its_model_takes_local_steps(tmp_path):
+    weight = trained(tmp_path, AS_KOHYA, LOCAL)
+    torch.testing.assert_close(weight, local_sgd(8, exact_steps=1))
+    assert not torch.allclose(weight, local_sgd(1), atol=1e-4)
+
+
+def test_a_method_on_buckets_refuses_a_script_that_bypasses_its_wrapper(tmp_path):
+    codes, output = ranks(tmp_path, AS_KOHYA, "--method", "gtopk:paper", "t.py")
+    assert codes == [2, 2], output
+    assert "never calls its DDP wrapper" in output
 
 
 IN_CLOSURE = """
@@ -308,9 +369,11 @@ def test_a_first_pass_inside_the_optimizers_closure_is_averaged_too(tmp_path):
     assert "t.py trains with wfbp" in output
 
 
-@pytest.mark.parametrize(("method", "exchange"), [("auto", ""), (LOCAL, EACH_GRADIENT)])
-def test_a_summed_loss_or_a_named_method_is_still_refused(tmp_path, method, exchange):
-    script = OWN_EXCHANGE.format(setup=WRAP, exchange=exchange)
+@pytest.mark.parametrize(
+    ("method", "setup"), [("auto", WRAP), (LOCAL, IN_OPTIMIZER)], ids=["loss", "named"]
+)
+def test_a_summed_loss_or_a_named_method_is_still_refused(tmp_path, method, setup):
+    script = OWN_EXCHANGE.format(setup=setup, exchange="")
     codes, output = ranks(tmp_path, script, "--method", method, "t.py")
     assert codes == [2, 2], output
     assert "without reaching" in output

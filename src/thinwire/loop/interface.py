@@ -61,7 +61,14 @@ from thinwire.loop.hooks._checkpoints import (
     watch_loads,
     write_part,
 )
-from thinwire.loop.hooks._fallback import NO_OPTIMIZER, accept_fallback, check_world, keep_exact
+from thinwire.loop.hooks._fallback import (
+    NO_OPTIMIZER,
+    accept_fallback,
+    check_optimizers,
+    check_world,
+    check_wrapper,
+    keep_exact,
+)
 from thinwire.loop.hooks._group import end_with_one_model, equalize_by_group, group_rank, share
 from thinwire.loop.hooks._muted import LoopHook
 from thinwire.loop.hooks._waits import REMEDIES, between_rounds
@@ -126,7 +133,9 @@ __all__ = [
     "begin_loops",
     "between_rounds",
     "charging_backward",
+    "check_optimizers",
     "check_world",
+    "check_wrapper",
     "choose_method",
     "close_hooks",
     "complete_file",

@@ -17,6 +17,7 @@ class Listener(Enum):
     RESUMING = "run/_resuming.py"  # stops ranks that have loaded different checkpoints
     LAUNCHER = "run/rank.py"  # refuses a script that trains where no method can act
     OWN_EXCHANGE = "run/_updates.py"  # finds one that sums its gradients by itself instead
+    BYPASSED = "run/_bypassed.py"  # tells of its passes, if it never calls its DDP wrapper
     HOOKING = "run/_imposed.py"  # gives each DDP model the method, and logs the loss
     GOING_ON = "run/_going_on.py"  # lets the run go on without a lost joiner
     RESCUE = "run/_rescue.py"  # saves the weights if it can't
@@ -67,6 +68,7 @@ WRAPPER = (
     Listener.GOING_ON,  # counts the samples that UNEQUAL has just found for this pass
 )
 FORWARD = (
+    Listener.BYPASSED,  # tells of the call of the wrapper, which would have come before
     Listener.START,  # ranks with other data are told so before anything waits for them
     Listener.OWN_WEIGHTS,
     Listener.OPTIMIZERS,  # may begin or end the method, and with it most of the following
@@ -85,7 +87,7 @@ COMPILED = (Listener.ONE_MODEL,)
 
 SCALING = (Listener.GRADIENTS, Listener.BUCKETS)
 # UNEQUAL weights the gradient, and METHOD needs the loss that belongs to it.
-BACKWARD = (Listener.UNEQUAL, Listener.LAUNCHER, Listener.METHOD)
+BACKWARD = (Listener.BYPASSED, Listener.UNEQUAL, Listener.LAUNCHER, Listener.METHOD)
 LOSS = (
     Listener.UNEQUAL,
     Listener.START,
@@ -107,7 +109,13 @@ BEFORE_STEP = (
 )
 # These two come from torch's own step, of any optimizer, which a method may take or leave out.
 # RECORD times that step, and so is next to it.
-BEFORE_UPDATE = (Listener.LAUNCHER, Listener.HOOKING, Listener.SERVED, Listener.RECORD)
+BEFORE_UPDATE = (
+    Listener.BYPASSED,
+    Listener.LAUNCHER,
+    Listener.HOOKING,
+    Listener.SERVED,
+    Listener.RECORD,
+)
 # A method that begins after a step comes last, so that it doesn't count that step.
 AFTER_UPDATE = (Listener.RECORD, Listener.POSITION, Listener.UNEQUAL, Listener.HOOKING)
 AFTER_STEP = (
@@ -131,6 +139,7 @@ AFTER_SWITCH = (Listener.ON_DEMAND,)
 BEFORE_FINISH = (Listener.ONE_MODEL, Listener.UNEQUAL, Listener.ON_DEMAND)
 COLLECTIVE = (
     Listener.OWN_EXCHANGE,  # only counts, and only until a method has begun
+    Listener.BYPASSED,  # leaves out the sums of gradients, so the others hear of none
     Listener.START,  # tells a rank that loads a checkpoint that this one waits elsewhere
     Listener.ONE_DISK,  # all hosts hear of this rank's files before another rank can go on
     # A rank that waits for this one, in either of the next two, must learn that it won't come.
@@ -148,6 +157,12 @@ LOAD = (
 OPEN = (Listener.ONE_DISK,)  # also hears of a load, whose file it may have to fetch
 # For STOPPING, a file counts as saved when it has been written.
 WRITE = (Listener.LAUNCHER, Listener.STOPPING, Listener.UNEQUAL, Listener.FILES, Listener.RECORD)
-WRAPPING = (Listener.START, Listener.ONE_DISK, Listener.HOOKING, Listener.UNEQUAL)
+WRAPPING = (
+    Listener.START,
+    Listener.ONE_DISK,
+    Listener.HOOKING,
+    Listener.UNEQUAL,
+    Listener.BYPASSED,
+)
 NEW_PARAMETERS = (Listener.HOOKING, Listener.OPTIMIZERS, Listener.UNEQUAL)
 END = (Listener.WAITS,)

@@ -164,6 +164,19 @@ class Observer:
         """Call after each forward pass, with its output if it has one. Returns how to stop."""
         return _listen_to(model, _AfterForward, listener, function)
 
+    def tell_of_call(self, modules: Sequence[nn.Module], args: Any, kwargs: Any) -> None:
+        """Tell of a call that the script leaves out: of a DDP module, and of those inside it that
+        follow. Nothing is computed, so the call has no output."""
+
+        def call(modules: Sequence[nn.Module]) -> None:
+            if modules:
+                call_between_hooks(modules[0], lambda *_, **__: call(modules[1:]), args, kwargs)
+
+        forward = Forward.of(modules[0], args, kwargs)
+        self.before_wrapper.tell(forward)
+        call(modules)
+        self.after_wrapper.tell(forward, None)
+
     # The wrappers.
 
     def _watch_wrappers(self) -> Undo:

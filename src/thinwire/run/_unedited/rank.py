@@ -47,6 +47,7 @@ from thinwire.loop.interface import (
 )
 from thinwire.loop.launch import Launch, current_launch, set_launch
 from thinwire.methods.table import python_arguments
+from thinwire.run._unedited._bypassed import BypassedWrapper
 from thinwire.run._unedited._fallback import Level
 from thinwire.run._unedited._frameworks import allow_any_device, place_frameworks
 from thinwire.run._unedited._going_on import GoingOn
@@ -330,6 +331,8 @@ class _Watch:
             place_frameworks()
             going_on = GoingOn(mailbox, self._spec.name, self.rescue)
             self._unequal = impose(self._spec, self.on_start, parts)
+            if size() > 1:
+                self._watching += BypassedWrapper(self._spec, self._on_own_exchange).stops
             going_on.unequal = self._unequal
             report.last_warning = going_on.close
         allow_any_device()
