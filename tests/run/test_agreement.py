@@ -161,6 +161,14 @@ def test_a_rank_whose_reading_ran_out_of_time_starts_no_search(monkeypatch):
     assert len(places) < len(ROWS) / 2
 
 
+def test_a_loaders_single_item_is_not_called_one_sample():
+    """It may be a whole batch that the data set has made."""
+    data = torch.ones(20, 8, 3)
+    loader = DataLoader(data, sampler=DistributedSampler(data, 2, 0), collate_fn=lambda x: x[0])
+    facts = Facts(division=source_of(loader, 2).division, length=len(data))
+    assert "a step has 2 times as many samples as one rank's" in describe_change([facts] * 2, None)
+
+
 @pytest.mark.parametrize(("drop_last", "count"), [(False, "3 batches"), (True, "about 3 batches")])
 def test_an_epoch_that_may_leave_samples_out_gets_no_exact_length(drop_last, count):
     data = range(20)

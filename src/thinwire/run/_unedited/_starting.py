@@ -218,7 +218,10 @@ def describe_change(ranks: Sequence[Facts], schedule: Schedule | None) -> str:
     # A script that sets DDP up by itself may have divided a global batch by the number of ranks. So
     # nothing is known of what it would do alone.
     has_framework = schedule is not None or "accelerate.accelerator" in sys.modules
-    if all(batches) and has_framework:
+    if all(facts.division.batch == 1 for facts in ranks):
+        # That one item may be a whole batch, as from a data set that groups images by their shapes.
+        text += f", so a step has {count} times as many samples as one rank's"
+    elif all(batches) and has_framework:
         text += f", so the batch grows from {batches[0]} to {sum(batches)} samples"
     elif all(batches):
         text += f", so their batches have {sum(batches)} samples together"
