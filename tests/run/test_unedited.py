@@ -155,7 +155,7 @@ def local_sgd(every, stages=1, exact_steps=0):
         loss = (x @ params[0].mT + params[1][:, None] - x).square().mean(dim=(1, 2)).sum()
         for param, grad in zip(params, torch.autograd.grad(loss, params), strict=True):
             param.data -= 0.1 * grad
-            if step <= exact_steps or (step - exact_steps) % every == 0 or step == len(batches):
+            if step <= exact_steps or step % every == 0 or step == len(batches):
                 param.data[:] = param.data.mean(dim=0)
     return params[0].data[0]
 
@@ -342,6 +342,38 @@ def test_a_script_that_calls_only_parts_of_its_model_takes_local_steps(tmp_path)
     weight = trained(tmp_path, AS_KOHYA, LOCAL)
     torch.testing.assert_close(weight, local_sgd(8, exact_steps=1))
     assert not torch.allclose(weight, local_sgd(1), atol=1e-4)
+
+
+OWN_BATCHES = """
+import copy, accelerate
+accelerator = accelerate.Accelerator(cpu=True)
+reference = copy.deepcopy(net)
+loader = DataLoader(rows.view(-1, 4, 8), collate_fn=lambda items: items[0])
+model, optimizer, loader = accelerator.prepare(nn.ModuleList([net]), optimizer, loader)
+for x in loader:
+    accelerator.backward(loss_of(net, x))
+    for param in net.parameters():
+        param.grad = accelerator.reduce(param.grad, "mean")
+    accelerator.clip_grad_norm_(net.parameters(), 0.5)
+    optimizer.step()
+    optimizer.zero_grad()
+for x in rows.split(8):
+    reference.zero_grad()
+    loss_of(reference, x).backward()
+    nn.utils.clip_grad_norm_(reference.parameters(), 0.5)
+    for param in reference.parameters():
+        param.data -= 0.1 * param.grad
+torch.testing.assert_close(net.weight, reference.weight)
+"""
+
+
+@pytest.mark.usefixtures("frameworks")
+def test_a_script_like_kohyas_clips_the_mean_gradient_and_gets_no_warning(tmp_path):
+    fast_link = SLOW_LINK.replace("exchange=1.0", "exchange=1e-6")
+    codes, output = ranks(tmp_path, fast_link + OWN_BATCHES, "t.py", hosts=True)
+    assert codes == [0, 0], output
+    assert "t.py trains with auto" in output
+    assert "Warning" not in output
 
 
 def test_a_method_on_buckets_refuses_a_script_that_bypasses_its_wrapper(tmp_path):

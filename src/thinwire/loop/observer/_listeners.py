@@ -109,13 +109,7 @@ BEFORE_STEP = (
 )
 # These two come from torch's own step, of any optimizer, which a method may take or leave out.
 # RECORD times that step, and so is next to it.
-BEFORE_UPDATE = (
-    Listener.BYPASSED,
-    Listener.LAUNCHER,
-    Listener.HOOKING,
-    Listener.SERVED,
-    Listener.RECORD,
-)
+BEFORE_UPDATE = (Listener.LAUNCHER, Listener.HOOKING, Listener.SERVED, Listener.RECORD)
 # A method that begins after a step comes last, so that it doesn't count that step.
 AFTER_UPDATE = (Listener.RECORD, Listener.POSITION, Listener.UNEQUAL, Listener.HOOKING)
 AFTER_STEP = (

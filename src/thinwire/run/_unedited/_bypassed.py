@@ -1,7 +1,8 @@
 """Gives the method to a script that never calls its DDP wrapper, and sums each gradient by itself.
 
-kohya's scripts do that, since their adapters are called from inside another model. The first step
-shows the habit, and is left to the script. From then on it looks like any DDP script:
+kohya's scripts do that, since their adapters are called from inside another model. The sums of the
+first step show the habit, and are really made. The method begins after the last of them, while the
+weights are still those of the start or of a checkpoint. From then on it looks like any DDP script:
 
     the first call of a part of the model ─► is told as a call of the wrapper
     all_reduce of a gradient              ─► sends nothing, and takes this rank's for all ranks'
@@ -33,12 +34,13 @@ from thinwire.loop.interface import (
     check_wrapper,
     hook_of,
     observer,
+    optimizers_of,
 )
 from thinwire.run.settings import MethodSpec
 
 
 class BypassedWrapper:
-    """Looks for such a script at its steps, until a method has begun.
+    """Looks for such a script, until a method has begun.
 
     Args:
         spec: the method.
@@ -52,13 +54,11 @@ class BypassedWrapper:
         self._spec = spec
         self._leave_to_script = leave_to_script
         self._wrappers: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
-        self._found: DistributedDataParallel | None = None
+        self._is_found = False  # the set then keeps its one wrapper, for as long as that lives
         self._unsummed: dict[int, nn.Parameter] = {}  # since the last backward pass, by `id`
-        self._has_summed = False
         self._is_in_pass = False
         self.stops = [
             observer.wrapping.listen(Listener.BYPASSED, self._on_wrap),
-            observer.before_update.listen(Listener.BYPASSED, self._on_step),
             *self._watch_sums(),
         ]
 
@@ -89,7 +89,10 @@ class BypassedWrapper:
         if op not in (dist.ReduceOp.SUM, dist.ReduceOp.AVG) or not self._take_gradient(tensor):
             return make_call(call)
         if not self._has_method():
-            return make_call(call)
+            result = make_call(call)
+            if not (self._is_found or self._unsummed) and len(self._wrappers) == 1:
+                self._begin(*self._wrappers)
+            return result
         if op == dist.ReduceOp.SUM:
             tensor.detach().mul_(size())
         return None
@@ -99,31 +102,29 @@ class BypassedWrapper:
         for key, param in self._unsummed.items():  # nearly always the first
             if _are_equal(param.grad, tensor):
                 del self._unsummed[key]
-                self._has_summed = True
                 return True
         return False
 
     def _has_method(self) -> bool:
         """Whether a method exchanges at the optimizer's step. One on DDP's buckets would get none,
         and one that sends during the backward pass would meet the script's own changes."""
-        hook = None if self._found is None else hook_of(self._found.module)
+        ddp = next(iter(self._wrappers), None)
+        hook = hook_of(ddp.module) if self._is_found and ddp is not None else None
         if hook is None or not hook.loops:
             return False
         return not any(loop.body.overlap for loop in hook.loops)
 
-    def _on_step(self, optimizer: torch.optim.Optimizer) -> None:
-        if not self._has_summed or self._unsummed or len(self._wrappers) != 1:
-            return
+    def _begin(self, ddp: DistributedDataParallel) -> None:
+        """The script has summed all gradients of this wrapper. All ranks call. Blocks."""
         if self._spec.name in ("ssgd", "ddp") and not self._spec.settings:
             self._leave_to_script("sums its gradients by itself")
             return
-        (ddp,) = self._wrappers
         try:
             check_wrapper(ddp)
-            check_optimizers(ddp.module, [optimizer])
+            check_optimizers(ddp.module, optimizers_of(ddp.module))
         except Unsuited:
             return  # its own sums train it well
-        self._found = ddp
+        self._is_found = True
         for stop in self.stops:
             stop()
         self._watch_sums()
@@ -131,10 +132,19 @@ class BypassedWrapper:
             if any(param.requires_grad for param in module.parameters(recurse=False)):
                 observer.before_forward(module, Listener.BYPASSED, self._on_part)
         observer.before_forward(ddp.module, Listener.BYPASSED, self._on_part)
+        # The pass that has just ended is told late, and its gradients outlast the method's start.
+        grads = [(param, param.grad) for param in ddp.parameters()]
+        self._is_in_pass = True
+        with torch.enable_grad():
+            observer.tell_of_call([ddp, ddp.module], (), {})
+        self._is_in_pass = False
+        for param, grad in grads:
+            param.grad = grad
 
     def _on_part(self, forward: Forward) -> None:
-        ddp = self._found
-        if ddp is None or self._is_in_pass or not forward.trains:
+        if self._is_in_pass or not forward.trains:
+            return
+        if (ddp := next(iter(self._wrappers), None)) is None:
             return
         self._is_in_pass = True
         if forward.module is ddp.module:
