@@ -89,6 +89,7 @@ RESERVED = {
         "loop/observer/_calls.py",
         "run/_simulated/_guards.py",
         "run/_simulated/_ddp.py",
+        "run/_unedited/_bypassed.py",
         "run/_unedited/_imposed.py",
         "run/_unedited/_machine.py",
         "run/_unedited/_workers.py",
