@@ -96,6 +96,23 @@ def test_a_script_that_fails_early_under_the_method_starts_once_more_without_one
         assert "Traceback" not in host.output
 
 
+STARTS_CHILD = """
+import subprocess, sys
+sys.exit(subprocess.run([sys.executable, "child.py"]).returncode)
+"""
+
+
+def test_a_child_that_fails_early_under_the_method_starts_once_more_too(pc):
+    """As that of `swift sft` or `accelerate launch`."""
+    first, joiner = pc("first", torch=True), pc("joiner", torch=True)
+    child = COMMON + DDP + COMPARES.format(saves_at=1, failing=1)
+    first.write({"train.py": STARTS_CHILD, "child.py": child})
+    joiner.join(first.host("train.py"))
+    for rank, host in enumerate((first, joiner)):
+        host.ends_with(0, f"rank {rank} has finished")
+        assert host.output.count("starts again") == 1
+
+
 def test_a_bug_of_the_script_fails_twice_and_no_more(run):
     first, joiner = run(DDP + "step(model, optimizer, torch.ones(2, 16)); assert rank, 'a bug'")
     first.ends_with(1, "It ran without a method")

@@ -242,6 +242,8 @@ def adopt_child(folder: str) -> None:
     report = RunReport(request.out)
     atexit.register(report.close)  # first, so that it runs after the training has ended
     watch = _Watch(this_program(), request, report, handover, is_child=True)
+    # First, since a restart must find nothing rescued and no connection closed.
+    at_exit(lambda error: None if error is None else watch.restart_after(error))
     atexit.register(watch.rescue.advise)
     at_exit(watch.rescue.save_elsewhere)
     at_exit(watch.rescue.save_after)
