@@ -161,6 +161,15 @@ def test_a_rank_whose_reading_ran_out_of_time_starts_no_search(monkeypatch):
     assert len(places) < len(ROWS) / 2
 
 
+def test_a_sampler_with_the_name_of_accelerates_is_read_like_any_other():
+    class BatchSamplerShard(list):
+        batch_size = 4
+
+    loader = DataLoader(range(8), batch_sampler=BatchSamplerShard([[0, 2, 4, 6]]))
+    division = source_of(loader, 2).division
+    assert (division.by_batches, division.batch) == (False, 4)
+
+
 def test_a_loaders_single_item_is_not_called_one_sample():
     """It may be a whole batch that the data set has made."""
     data = torch.ones(20, 8, 3)

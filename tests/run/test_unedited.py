@@ -259,6 +259,19 @@ torch.distributed._broadcast_coalesced = counting
     assert "DDP sends the whole model" not in output
 
 
+@pytest.mark.usefixtures("frameworks")
+def test_a_trainers_own_sampler_may_have_the_name_of_accelerates(tmp_path):
+    """As in ms-swift."""
+    own = """
+class BatchSamplerShard(list): ...
+batches = BatchSamplerShard(x.tolist() for x in torch.arange(184)[rank::2].split(4))
+Trainer.get_train_dataloader = lambda _: DataLoader(data, batch_sampler=batches)
+trainer.train()
+"""
+    weight = trained(tmp_path, TRAINER.replace("trainer.train()", own), LOCAL)
+    assert weight.isfinite().all()
+
+
 def test_everything_after_a_module_is_its_own(tmp_path):
     script = "print('GOT', __name__, sys.argv[1:])" + DDP
     theirs = ["--method", "x", "--", "-m", "--cluster", "c", "--seed", "3"]

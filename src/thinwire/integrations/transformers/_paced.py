@@ -36,9 +36,13 @@ from thinwire.loop.interface import (
 
 def step_obstacle(loader: Any) -> Obstacle | None:
     """What keeps a Trainer's batches from being assigned by index."""
+    from accelerate.data_loader import BatchSamplerShard
+
     shard: Any = getattr(loader, "batch_sampler", None)
-    if type(shard).__name__ == "BatchSamplerShard" and not shard.split_batches:
+    if isinstance(shard, BatchSamplerShard) and not shard.split_batches:
         return None
+    if not type(loader).__module__.startswith("accelerate."):
+        return Obstacle("the Trainer has a loader of its own, which Accelerate doesn't divide")
     remedy = "use a dataset with a length, without dispatch_batches and split_batches"
     return Obstacle(f"the Trainer would have to {remedy}", remedy=remedy)
 

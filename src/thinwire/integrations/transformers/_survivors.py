@@ -27,12 +27,12 @@ class _NewlyLostError(Exception):
 
 def evaluate_among_survivors(trainer: Any, loader: Any, evaluate: Callable[[], Any]) -> Any:
     """Run an evaluation loop, and again from its start if a rank is lost meanwhile. Blocks."""
+    from accelerate.data_loader import BatchSamplerShard
+
     if not lost_hosts_are_allowed():
         return evaluate()
     shard = getattr(loader, "batch_sampler", None)
-    can_divide = type(shard).__name__ == "BatchSamplerShard" and not getattr(
-        shard, "split_batches", 0
-    )
+    can_divide = isinstance(shard, BatchSamplerShard) and not shard.split_batches
     absent = _absent.setdefault(trainer, set())
     while True:
         if absent and not can_divide:

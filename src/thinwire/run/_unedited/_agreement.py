@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -89,7 +90,9 @@ def source_of(loader: Any, size: int) -> Source:
             Division(divided=True, splits_batches=splits, seed=seed, batch=batch),
             _own_collate(loader.whole),
         )
-    by_batches = type(batches).__name__ == "BatchSamplerShard"
+    # Not by its name, which ms-swift gives to another class. Accelerate is optional.
+    shard = getattr(sys.modules.get("accelerate.data_loader"), "BatchSamplerShard", ())
+    by_batches = isinstance(batches, shard)
     splits = bool(getattr(batches if by_batches else loader, "split_batches", False))
     batches = batches.batch_sampler if by_batches else batches
     if isinstance(getattr(batches, "sampler", None), BatchSampler):  # repeated without end
