@@ -1,6 +1,7 @@
 """Without `--method`, a script that works under torchrun works here, and no restart loses work."""
 
 import re
+import signal
 
 import pytest
 import torch
@@ -71,6 +72,16 @@ def test_a_sharded_model_trains_as_under_torchrun(run):
     first.ends_with(0, "the script shards its model, so it trains as under torchrun")
     joiner.ends_with(0)
     assert "starts again" not in first.output
+
+
+def test_a_stopped_sharded_model_is_not_said_to_be_saved(run):
+    first, joiner = run(SHARDED + "print('waiting', flush=True); time.sleep(100)")
+    first.wait_for("(?m)^waiting")
+    first.process.send_signal(signal.SIGINT)
+    first.ends_with(130)
+    joiner.ends_with(1)
+    assert "are saved" not in first.output + joiner.output
+    assert not list(first.folder.glob("rescued-*"))
 
 
 COMPARES = """

@@ -109,7 +109,8 @@ class Rescue:
         if self._script_ended:  # only a worker of the program has, and now it starts another
             self._script_ended = False
             self._has_saved = False
-        if model is not None:
+        # An empty module stands for the unknown model of a script with an exchange of its own.
+        if model is not None and next(model.parameters(), None) is not None:
             ddp = ddp_in(model)
             reference = weakref.ref(model if ddp is None else ddp.module)
             self._models += [] if reference in self._models else [reference]
