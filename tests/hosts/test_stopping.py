@@ -88,6 +88,18 @@ def test_a_stopped_script_saves_or_its_weights_are_rescued(pc, habit, number, me
     assert survivors(processes) == []
 
 
+def test_a_child_that_trains_has_time_to_save_after_ctrl_c(pc):
+    """`swift sft` starts its training by `subprocess.run`, which soon kills it."""
+    a, b = pc("a", torch=True), pc("b", torch=True)
+    parent = "import subprocess, sys; subprocess.run([sys.executable, 't.py', 'catches'])"
+    a.write({"t.py": SCRIPT, "parent.py": parent})
+    b.join(a.host("parent.py", env={"SAVING": "2"}))
+    a.wait_for("(?m)^training")
+    a.process.send_signal(signal.SIGINT)
+    a.ends_with(130)
+    assert torch.load(a.folder / "own.pt")["weight"].shape == (64, 64)
+
+
 def test_the_weights_of_a_script_that_trains_on_are_rescued_and_ctrl_c_ends_it(pc):
     a, b = training(pc, "ignores", "ashl")
     a.wait_for("(?m)^training")

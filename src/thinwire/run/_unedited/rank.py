@@ -53,7 +53,7 @@ from thinwire.run._unedited._frameworks import allow_any_device, place_framework
 from thinwire.run._unedited._going_on import GoingOn
 from thinwire.run._unedited._imposed import has_imposed, impose, leave_to_script
 from thinwire.run._unedited._machine import Machine
-from thinwire.run._unedited._mailbox import Mailbox
+from thinwire.run._unedited._mailbox import TIME_TO_SAVE, Mailbox
 from thinwire.run._unedited._report import RunReport
 from thinwire.run._unedited._rescue import Rescue
 from thinwire.run._unedited._starting import Start
@@ -501,6 +501,9 @@ class _Watch:
         is_one_word = isinstance(args, str | bytes | os.PathLike)
         self._before_process(args := args if is_one_word else list(args))
         plain(process, args, *more, **options)
+        if self.mailbox.folder:
+            # A quarter of a second after Ctrl-C, `subprocess.run` would kill a child that saves.
+            process._sigint_wait_secs = TIME_TO_SAVE
 
     def _on_system(self, plain: Any, command: Any) -> Any:
         self._before_process(command)
