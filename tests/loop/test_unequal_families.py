@@ -343,3 +343,20 @@ def test_statistics_that_are_summed_by_the_same_line_as_the_losses_keep_the_batc
     seen, told = sizes_with(lambda: one_loader(DistributedSampler(DATA), [0]), step)
     assert max(map(len, seen)) == BATCH
     assert "more than single numbers" in told
+
+
+@on_hosts
+def test_the_generators_state_that_accelerate_sends_inside_a_step_does_not_cost_the_shares():
+    """Its loader does that when a new pass begins between two accumulated batches."""
+    random = pytest.importorskip("accelerate.utils.random")
+    state = SimpleNamespace(distributed_type=random.DistributedType.MULTI_CPU)
+
+    def step(nets, x, y, finish):
+        loss = mean_loss(nets[0], x, y)
+        with pytest.MonkeyPatch.context() as monkeypatch:
+            monkeypatch.setattr(random, "AcceleratorState", lambda: state)
+            random.synchronize_rng_states(["generator"], torch.Generator())
+        finish(0, loss)
+
+    seen, _ = sizes_with(lambda: one_loader(DistributedSampler(DATA), [0]), step)
+    assert gathered(len(seen[-2])) == [24, 8]

@@ -29,6 +29,7 @@ _KNOWS_SIZES = (
     "torch.nn.modules._functions",  # SyncBatchNorm, which weighs by each rank's count
     "torch.distributed.algorithms",  # communication hooks
     "torch.distributed.optim",
+    "accelerate.utils.random",  # a loader's new pass sends a generator's state, maybe inside a step
 )
 """Modules whose collectives don't depend on the ranks' batches being equal."""
 
