@@ -75,8 +75,8 @@ def test_a_sharded_model_trains_as_under_torchrun(run):
 
 
 def test_a_stopped_sharded_model_is_not_said_to_be_saved(run):
-    first, joiner = run(SHARDED + "print('waiting', flush=True); time.sleep(100)")
-    first.wait_for("(?m)^waiting")
+    first, joiner = run(SHARDED + "print('asleep', flush=True); time.sleep(100)")
+    first.wait_for("(?m)^asleep")
     first.process.send_signal(signal.SIGINT)
     first.ends_with(130)
     joiner.ends_with(1)
