@@ -205,6 +205,13 @@ def _script_of(command: Sequence[str]) -> str | None:
     return None if command[0].startswith("-") or Program.of(command).tool else command[0]
 
 
+def _hang_up(remote: _Remote) -> None:
+    """Also for one that has ended, whose pipe would fail when it is collected."""
+    assert remote.process.stdin is not None
+    with contextlib.suppress(OSError):
+        remote.process.stdin.close()
+
+
 def _is_local(machine: Machine) -> bool:
     """Whether a host is this machine. Its key `ssh` may lead to another user or a container."""
     if machine.ssh is None:
@@ -416,6 +423,7 @@ class _Launch:
             for node, when in list(self._redials.items()):
                 if time.monotonic() > when and self._remotes[0].code is None:
                     del self._redials[node]
+                    _hang_up(self._remotes[node])
                     self._remotes[node] = self._start(node)
                     alive += 1
             try:
@@ -471,10 +479,8 @@ class _Launch:
         if alive:
             names = ", ".join(remote.machine.name for remote in alive)
             self._printer.say(f"ending {names}")
-        for remote in self._remotes:  # an ended one's pipe would fail when it is collected
-            assert remote.process.stdin is not None
-            with contextlib.suppress(OSError):
-                remote.process.stdin.close()
+        for remote in self._remotes:
+            _hang_up(remote)
         until = time.monotonic() + self._limits.grace + 8.0
         for remote in alive:
             self._end(remote, until)
