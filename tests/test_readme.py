@@ -90,7 +90,7 @@ def test_the_figures_that_are_written_by_hand_are_those_of_the_manual():
     manual = "".join(
         (HOUSE / f"docs/{x}.md").read_text("utf-8") for x in ("expect", "reference/programs")
     )
-    for figures in ("1.4 to 2.8", "12 of 20", "6 of 23"):
+    for figures in ("1.4 to 2.8", "12 of 20", "8 of the last 13"):
         assert figures in README
         assert figures in manual
 
