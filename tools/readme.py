@@ -81,7 +81,11 @@ def _situations() -> str:
     speed_ups: dict[bool, list[float]] = {True: [], False: []}
     for contest in real_models.stored_contests():
         speed_ups["uneven" in contest.title].append(fmean(contest.at_equal_loss("auto")))
-    equal, uneven = (f"{min(speed_ups[x]):.1f} to {max(speed_ups[x]):.1f}" for x in (False, True))
+    # Two ends that round alike are named once.
+    equal, uneven = (
+        " to ".join(dict.fromkeys(f"{end(speed_ups[x]):.1f}" for end in (min, max)))
+        for x in (False, True)
+    )
     long, short = (median(sharing.TABLES[name].medians()) for name in ("long", "short"))
     return "\n".join([
         "| you have | type | speed-up over one PC |",
