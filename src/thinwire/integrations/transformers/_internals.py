@@ -145,3 +145,11 @@ def set_only_device(args: Any, device: Any) -> None:
     for name, value in ("_setup_devices", device), ("_n_gpu", 1):
         if _has(dir(args), name, "a rank may use other GPUs than its own"):
             vars(args)[name] = value
+
+
+def divides_whole_batches(loader: Any) -> bool:
+    """Whether Accelerate gives each rank whole batches of a loader, which it takes by index."""
+    from accelerate.data_loader import BatchSamplerShard
+
+    shard = getattr(loader, "batch_sampler", None)
+    return isinstance(shard, BatchSamplerShard) and not shard.split_batches

@@ -21,7 +21,12 @@ from thinwire._base.advice import worded
 from thinwire._base.patching import substitute
 from thinwire._base.torch_internals import STEP_SCHEDULED
 from thinwire.errors import InputError
-from thinwire.integrations.transformers._internals import steps_per_epoch, wrap, wrap_step
+from thinwire.integrations.transformers._internals import (
+    divides_whole_batches,
+    steps_per_epoch,
+    wrap,
+    wrap_step,
+)
 from thinwire.loop.interface import (
     ByRounds,
     Dealer,
@@ -36,10 +41,7 @@ from thinwire.loop.interface import (
 
 def step_obstacle(loader: Any) -> Obstacle | None:
     """What keeps a Trainer's batches from being assigned by index."""
-    from accelerate.data_loader import BatchSamplerShard
-
-    shard: Any = getattr(loader, "batch_sampler", None)
-    if isinstance(shard, BatchSamplerShard) and not shard.split_batches:
+    if divides_whole_batches(loader):
         return None
     if not type(loader).__module__.startswith("accelerate."):
         return Obstacle("the Trainer has a loader of its own, which Accelerate doesn't divide")

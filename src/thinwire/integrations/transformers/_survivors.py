@@ -13,6 +13,7 @@ from thinwire._base.patching import patch, substitute
 from thinwire._base.torch_internals import tree_map_only
 from thinwire.collectives._backend.estimates import refuse, repeating_for_lost
 from thinwire.integrations._partial_metrics import in_trainer
+from thinwire.integrations.transformers._internals import divides_whole_batches
 from thinwire.wire._lost import lost_hosts_are_allowed
 
 _SHARD = "accelerate.data_loader.BatchSamplerShard"
@@ -27,15 +28,12 @@ class _NewlyLostError(Exception):
 
 def evaluate_among_survivors(trainer: Any, loader: Any, evaluate: Callable[[], Any]) -> Any:
     """Run an evaluation loop, and again from its start if a rank is lost meanwhile. Blocks."""
-    from accelerate.data_loader import BatchSamplerShard
-
     if not lost_hosts_are_allowed():
         return evaluate()
     shard = getattr(loader, "batch_sampler", None)
-    can_divide = isinstance(shard, BatchSamplerShard) and not shard.split_batches
     absent = _absent.setdefault(trainer, set())
     while True:
-        if absent and not can_divide:
+        if absent and not divides_whole_batches(loader):
             refuse("evaluation, whose loader can't be divided anew,", min(absent))
         size, rank = trainer.args.world_size, trainer.args.process_index
         living = [other for other in range(size) if other not in absent]
