@@ -73,10 +73,10 @@ class _Notes:
             # It will be back under its old name, so all that has the new one is in the way.
             self._write(path, [_BY_COMMAND, _INSISTS])
             return
-        if access.kind in (Kind.READ, Kind.MAY_WRITE) and (self._unread or self._of_commands):
-            self._on_read(self._resolved(path))
         if access.kind not in (Kind.READ, Kind.MAY_WRITE):
             self._real_folder.cache_clear()  # it may be a link that changes
+        elif self._unread or self._of_commands:
+            self._on_read(self._real_path(path))
         if access.kind in (Kind.READ, Kind.REMOVE) or os.path.lexists(path):
             return
         self._unread.add(path)
@@ -92,7 +92,7 @@ class _Notes:
             if not os.path.lexists(parent):
                 self._write(str(parent), [_MADE])
 
-    def _resolved(self, path: str) -> str:
+    def _real_path(self, path: str) -> str:
         """As `realpath`, which takes too long for each sample's file."""
         if os.path.islink(path):
             return os.path.realpath(path)
