@@ -6,8 +6,8 @@ import json
 from pathlib import Path
 from typing import Any
 
-from _shim_pace import pace
-from _shim_patching import after_import, wrap
+from _shim_pace import pace_by_keyword
+from _shim_patching import after_import
 
 
 def _add_torchscript(torch: Any) -> None:
@@ -16,11 +16,7 @@ def _add_torchscript(torch: Any) -> None:
 
 
 def _pace_llama(llama: Any) -> None:
-    def forward(plain: Any, model: Any, input_ids: Any, **options: Any) -> Any:
-        return plain(model, input_ids, **options)  # `pace` needs the batch by position
-
-    pace(llama.LlamaModel)
-    wrap(llama.LlamaModel, "forward", forward)
+    pace_by_keyword(llama.LlamaModel, "input_ids")
 
 
 def prepare() -> None:

@@ -6,16 +6,12 @@ import json
 from pathlib import Path
 from typing import Any
 
-from _shim_pace import pace
-from _shim_patching import after_import, wrap
+from _shim_pace import pace_by_keyword
+from _shim_patching import after_import
 
 
 def _pace_decoder(module: Any) -> None:
-    def forward(plain: Any, model: Any, tokens: Any, **options: Any) -> Any:
-        return plain(model, tokens, **options)  # `pace` needs the batch by position
-
-    pace(module.TransformerDecoder)
-    wrap(module.TransformerDecoder, "forward", forward)
+    pace_by_keyword(module.TransformerDecoder, "tokens")
 
 
 def prepare() -> None:

@@ -55,6 +55,16 @@ def pace(model_class: type, method: str = "forward", count: Callable[[Any], int]
     wrap(model_class, method, forward)
 
 
+def pace_by_keyword(model_class: type, keyword: str) -> None:
+    """As `pace`, for a model that may get its batch by this name."""
+
+    def forward(plain: Any, model: Any, *args: Any, **options: Any) -> Any:
+        return plain(model, *(args or [options.pop(keyword)]), **options)
+
+    pace(model_class)
+    wrap(model_class, "forward", forward)
+
+
 def note_steps(_: Any) -> None:
     from torch.optim.optimizer import register_optimizer_step_post_hook
 
