@@ -16,6 +16,7 @@ multiprocessing.process.ORIGINAL_DIR = os.getcwd()  # this process is forked fro
 
 def work(rank, size):
     own = torch.device("cuda", rank)
+    torch.cuda.set_device(rank)
     torch.cuda.set_device(own)
     if not dist.is_initialized():
         place = {"rank": rank, "world_size": size, "device_id": own}
