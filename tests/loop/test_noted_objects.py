@@ -21,7 +21,7 @@ early = torch.nn.Linear(2, 2)
 earlier = torch.optim.SGD(early.parameters())
 signature = inspect.signature(WithoutInit)
 impose(MethodSpec.parse("auto"), lambda model: None)
-gc.get_referrers = None
+search, gc.get_referrers = gc.get_referrers, None
 assert inspect.signature(WithoutInit) == signature
 assert optimizers_of(early) == [earlier]
 
@@ -37,6 +37,15 @@ assert schedulers_for([optimizer]) == [scheduler]
 for duplicate in (copy.deepcopy, lambda x: pickle.loads(pickle.dumps(x))):
     twin, twins_optimizer = duplicate((early, earlier))
     assert optimizers_of(twin) == [twins_optimizer]
+
+class WithOwnNew(torch.optim.SGD):
+    def __new__(cls, *args):
+        return object.__new__(cls)
+
+gc.get_referrers = search
+model = torch.nn.Linear(2, 2)
+unusual = WithOwnNew(model.parameters())
+assert optimizers_of(model) == [unusual]
 """
 
 

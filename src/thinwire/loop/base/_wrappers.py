@@ -125,11 +125,12 @@ def alive(module: str, name: str, beside: object = None, frozen: bool = False) -
     kind = getattr(sys.modules.get(module), name, None)
     if kind is None:
         return []
-    if kind in _noted:
-        return list(_noted[kind].values())
     kinds = [kind]
     for item in kinds:
         kinds += type.__subclasses__(item)
+    # A subclass with a `__new__` of its own may make objects that aren't noted.
+    if kind in _noted and all(item.__new__ is kind.__new__ for item in kinds):
+        return list(_noted[kind].values())
     # Every instance refers to its class. `isinstance` would wake lazy proxies.
     referrers = gc.get_referrers(*kinds, *([] if beside is None else [type(beside)]))
     hidden = beside is not None and not any(item is beside for item in referrers)
