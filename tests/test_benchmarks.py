@@ -1,5 +1,6 @@
 """The index of benchmarks/ has every script, and each script finds its parts."""
 
+import ast
 import re
 import subprocess
 import sys
@@ -23,6 +24,12 @@ for file in sys.argv[2:]:
         if sys.argv[1] in repr(getattr(module, "__dict__", {}).get("__spec__")):
             del sys.modules[name]
 """
+
+
+def is_script(file):
+    """By its code. A module may hold another program's script in a string."""
+    tests = [node.test for node in ast.parse(file.read_text()).body if isinstance(node, ast.If)]
+    return "__name__ == '__main__'" in map(ast.unparse, tests)
 
 
 def test_the_index_names_the_scripts():
@@ -62,7 +69,7 @@ def test_every_script_that_a_page_or_a_docstring_names_exists():
 @pytest.mark.slow
 @pytest.mark.distributed
 def test_every_script_can_be_loaded(tmp_path):
-    scripts = [file for file in sorted(FOLDER.rglob("*.py")) if '== "__main__"' in file.read_text()]
+    scripts = [file for file in sorted(FOLDER.rglob("*.py")) if is_script(file)]
     command = [sys.executable, "-c", LOAD, str(FOLDER), *map(str, scripts)]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done.stderr
