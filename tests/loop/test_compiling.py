@@ -119,6 +119,55 @@ def test_a_compiled_script_trains_as_the_plain_one(results, form):
         assert result["ours"] == []
 
 
+UNEQUAL_SCRIPT = """
+import json, sys, torch, torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, DistributedSampler
+
+graphs, sizes = [], set()
+def compiled(function, form):
+    def backend(graph, _):
+        graphs.append(graph.code.count("._nn.linear("))
+        return graph
+    return torch.compile(function, backend=backend) if form == sys.argv[1] else function
+
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layers = nn.Sequential(nn.Linear(4, 8), nn.Linear(8, 4))
+    def forward(self, x):
+        return self.layers(x)
+
+dist.init_process_group("gloo")
+torch.manual_seed(0)
+samples, net = torch.randn(160, 4), Net()
+net.forward = compiled(net.forward, "its forward")
+model = compiled(DistributedDataParallel(compiled(net, "inside DDP")), "outside DDP")
+optimizer = torch.optim.SGD(net.parameters(), 0.05)
+for x in DataLoader(samples, 8, sampler=DistributedSampler(samples)):
+    optimizer.zero_grad()
+    (model(x) - x).square().mean().backward()
+    optimizer.step()
+    sizes.add(len(x))
+if dist.get_rank() == 0:
+    print(json.dumps([max(sizes), [*filter(None, graphs)]]), file=open("graphs.json", "w"))
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.distributed
+@pytest.mark.slow
+@pytest.mark.parametrize("form", ["outside DDP", "inside DDP", "its forward"])
+def test_a_larger_batch_leaves_the_models_graph_whole(tmp_path, form):
+    (tmp_path / "train.py").write_text(UNEQUAL_SCRIPT)
+    command = ["run", "--hosts", "1", "--processes", "2", "--parts", "3:1", "train.py", form]
+    subprocess.run([sys.executable, "-m", "thinwire", *command], cwd=tmp_path, check=True)
+    largest, layers_in_graphs = json.loads((tmp_path / "graphs.json").read_text())
+    assert largest == 12
+    assert layers_in_graphs in ([2], [2, 2])  # one for each size, if the first batch was equal
+
+
 @pytest.mark.slow
 def test_a_whole_graph_that_holds_a_training_pass_names_the_cure():
     model = nn.Linear(2, 2)

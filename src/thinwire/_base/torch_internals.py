@@ -312,6 +312,12 @@ def traces_whole_graph() -> bool:
 vars(traces_whole_graph)["_dynamo_marked_constant"] = True
 
 
+def is_called_by_compiled() -> bool:
+    """Whether a function or module of `torch.compile` is among the callers."""
+    frames = traceback.walk_stack(sys._getframe())
+    return any(frame.f_globals.get("__name__") == "torch._dynamo.eval_frame" for frame, _ in frames)
+
+
 def has_compiled() -> bool:
     """Whether `torch.compile` has compiled anything in this process, or that can't be told."""
     counters = find("_dynamo.utils.counters")

@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils.data import BatchSampler, DistributedSampler
 
-from thinwire._base.torch_internals import SCRIPTED, may_be_compiled, tree_leaves
+from thinwire._base.torch_internals import SCRIPTED, is_called_by_compiled, tree_leaves
 from thinwire.collectives._backend.estimates import repeating_for_lost
 from thinwire.loop.base._frames import is_installed, variables_of
 from thinwire.loop.observer._listeners import Listener
@@ -256,10 +256,9 @@ def watch_reshaping(
                 )
 
     undo = contextlib.ExitStack()
-    modules = list(model.modules())
-    if any(map(may_be_compiled, modules)):  # a compiler would trace the hooks of its layers
-        modules = [model]
-    for module in modules:
+    # A compiler that met a layer's hook would cut the model's graph there, and for good.
+    undo.callback(observer.compiled.listen(Listener.UNEQUAL, undo.close))
+    for module in [model] if is_called_by_compiled() else model.modules():
         if not isinstance(module, SCRIPTED):
             undo.callback(add_forward_pre_hook(module, check, with_kwargs=True))
     return undo
