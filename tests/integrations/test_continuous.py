@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import statistics
 import time
 from unittest import mock
 
@@ -256,11 +257,13 @@ def test_a_rate_that_a_late_merge_does_not_bear_ends_at_ddps_error():
         return model
 
     errors = []
-    for _ in range(3):  # the step at which a wait begins varies, and the error with it
+    # The step at which a wait begins varies, and the error with it. On overloaded cores one run in
+    # eight ends higher, so the median of three would fail one time in twenty.
+    for _ in range(9):
         with said(verbose=False) as messages:
             errors.append(sharp_head(2, tw.rank(), hooked))
         assert sum("waits for its own round" in text for text in messages()) == (tw.rank() == 0)
-    assert sorted(errors)[1] < 1.1 * sharp_head(1, 0, lambda head: head)
+    assert statistics.median(errors) < 1.1 * sharp_head(1, 0, lambda head: head)
 
 
 def test_a_trainer_and_lightning_end_with_one_model():
