@@ -6,7 +6,7 @@ that has such hooks says by itself what a copy of it is made of: everything but 
 
 from __future__ import annotations
 
-import types
+import functools
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -25,7 +25,8 @@ from thinwire._base.torch_internals import (
 from thinwire.loop.observer._calls import Kind, kind_of_pass
 from thinwire.loop.observer._compiler import is_in_whole_graph, passing_on, uncompiled
 
-_REDUCE = "__reduce_ex__"
+_COPYING = ("__reduce_ex__", "__deepcopy__")
+"""`copy` and `pickle` look for these on the object, and so find them before its class's."""
 
 
 class ModelGroup(nn.ModuleList):
@@ -144,7 +145,9 @@ def hooks_on(module: nn.Module) -> list[Callable[..., Any]]:
 def _add(model: nn.Module, register: Callable[[nn.Module], RemovableHandle]) -> Callable[[], None]:
     handles = [(member, register(member)) for member in members(model)]
     for member, _ in handles:
-        member.__dict__[_REDUCE] = types.MethodType(_reduce, member)
+        for name in _COPYING:
+            if hasattr(type(member), name):
+                vars(member)[name] = functools.partial(_call_without_hooks, member, name)
         compiled = vars(member).get(COMPILED_IN_PLACE)
         if compiled is not None and not isinstance(compiled, _CompiledCall):
             vars(member)[COMPILED_IN_PLACE] = _CompiledCall(member, compiled)
@@ -153,9 +156,7 @@ def _add(model: nn.Module, register: Callable[[nn.Module], RemovableHandle]) -> 
         for member, handle in handles:
             handle.remove()
             if not hooks_on(member):
-                member.__dict__.pop(_REDUCE, None)
-                if isinstance(compiled := vars(member).get(COMPILED_IN_PLACE), _CompiledCall):
-                    vars(member)[COMPILED_IN_PLACE] = compiled.plain
+                _remove_stand_ins(vars(member))
 
     return remove_and_forget
 
@@ -164,15 +165,24 @@ def _hooks_of(model: nn.Module) -> list[dict[int, Any]]:
     return [vars(model).get(name, {}) for name in HOOK_TABLES]
 
 
-def _reduce(model: nn.Module, protocol: Any) -> Any:
-    """Return a model's usual state for `copy` and `pickle`, without our hooks."""
-    reduced = type(model).__reduce_ex__(model, protocol)
-    if not isinstance(reduced, tuple) or len(reduced) < 3 or not isinstance(reduced[2], dict):
-        return reduced
-    state = {key: value for key, value in reduced[2].items() if key != _REDUCE}
+def _remove_stand_ins(attributes: dict[str, Any]) -> None:
+    for name in _COPYING:
+        attributes.pop(name, None)
+    if isinstance(compiled := attributes.get(COMPILED_IN_PLACE), _CompiledCall):
+        attributes[COMPILED_IN_PLACE] = compiled.plain
+
+
+def _call_without_hooks(model: nn.Module, method: str, argument: Any) -> Any:
+    """Have the model's class make the copy, from attributes that lack our hooks. Its result can't
+    be cleaned afterwards, since a class may put its state anywhere in it."""
+    attributes = vars(model)
+    plain = dict(attributes)
+    _remove_stand_ins(plain)
     ours = {key for d in _hooks_of(model) for key, hook in d.items() if isinstance(hook, _Hook)}
-    for name in HOOK_TABLES:
-        if name in state:
-            kept = [(key, hook) for key, hook in state[name].items() if key not in ours]
-            state[name] = OrderedDict(kept)
-    return (*reduced[:2], state, *reduced[3:])
+    for name in plain.keys() & HOOK_TABLES:
+        plain[name] = OrderedDict(item for item in plain[name].items() if item[0] not in ours)
+    object.__setattr__(model, "__dict__", plain)
+    try:
+        return getattr(type(model), method)(model, argument)
+    finally:
+        object.__setattr__(model, "__dict__", attributes)
