@@ -18,6 +18,7 @@ import torch
 import torch.distributed as dist
 from framework_hosts import gathered, said
 from torch import nn
+from torch.export import export
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
@@ -153,6 +154,37 @@ def test_a_copy_that_rank_0_alone_writes_inside_a_round_is_taken_from_the_mean(p
     if not tw.rank():
         assert warned == []
         torch.testing.assert_close(read(file), expected, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("is_strict", [False, True])
+@pytest.mark.parametrize("mode", ["train", "eval"])
+def test_an_export_inside_a_round_holds_the_mean_and_the_training_goes_on(mode, is_strict):
+    def weights_after(action):
+        training = Training("hook").train(6)
+        action(training)
+        training.train(3)
+        tw.finish()
+        return training.net[1].weight
+
+    def export_on_rank_0(training):
+        mean = training.mean()
+        training.train(0)
+        if not tw.rank():
+            net = training.net.train(mode == "train")
+            exported = export(net, (torch.arange(40),), strict=is_strict)
+            torch.testing.assert_close(exported.state_dict["1.weight"], mean[1].weight)
+            net.train()
+
+    assert torch.equal(weights_after(export_on_rank_0), weights_after(lambda _: None))
+
+
+def test_a_wrapper_whose_buckets_thinwire_sends_can_be_saved_whole():
+    training = Training("hook", "ssgd").train(2)
+    content = pickle.dumps(training.model)
+    assert b"thinwire" not in content
+    assert torch.equal(pickle.loads(content).module[1].weight, training.net[1].weight)
+    training.train(1)
+    tw.finish()
 
 
 @on_both_paths

@@ -404,6 +404,7 @@ register(
     Row("torch.optim.Optimizer", "state_dict", "to save the optimizer's state of all ranks"),
     Row("transformers.Trainer", "predict", "to give all ranks the predictions", "skip"),
     Row("torch", "save", "to save the weights of all ranks", "skip"),
+    Row("torch.export", "export", "to export the weights of all ranks", "skip"),
     Row("safetensors.torch", "save save_file", "to save the weights of all ranks", "skip"),
     Row("torch.distributed", "barrier", "to answer rank 0 while waiting for it", "skip"),
     Row("peft.PeftModel", "__init__ save_pretrained", "to save the whole adapter"),

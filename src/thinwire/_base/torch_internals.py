@@ -312,6 +312,9 @@ def traces_whole_graph() -> bool:
 vars(traces_whole_graph)["_dynamo_marked_constant"] = True
 
 
+is_exporting: Callable[[], bool] = getattr(torch.compiler, "is_exporting", bool)  # from torch 2.7
+
+
 def is_called_by_compiled() -> bool:
     """Whether a function or module of `torch.compile` is among the callers."""
     frames = traceback.walk_stack(sys._getframe())

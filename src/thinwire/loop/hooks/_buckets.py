@@ -78,6 +78,13 @@ def by_buckets(method: Method) -> bool:
     return isinstance(method, SSGD | TopK | GTopK) and each_gradient
 
 
+class _NotSaved(list[Any]):
+    """DDP's list of its one hook, if that is ours. A copy or a file of the wrapper gets none."""
+
+    def __reduce_ex__(self, _: Any) -> Any:
+        return list, ()
+
+
 def has_other_hook(ddp: DistributedDataParallel) -> bool:
     """Whether the model has a communication hook that isn't ours."""
     return any(hook is not _send for hook, _ in vars(ddp).get(DDP_HOOKS, ()))
@@ -124,6 +131,7 @@ def bucket_hook(
                 ddp.register_comm_hook(weakref.ref(ddp), _send)
             except RuntimeError as error:  # one of torch's built-in ones
                 raise InputError(_ONE_HOOK) from error
+            vars(ddp)[DDP_HOOKS] = _NotSaved(vars(ddp).get(DDP_HOOKS, ()))
         if sends:
             _load_kernels(method, model)
             _hook_of[ddp] = hook

@@ -84,6 +84,7 @@ FORWARD = (
 AFTER_FORWARD = (Listener.MUTING, Listener.RECORD)
 AFTER_WRAPPER = (Listener.HOOKING, Listener.UNEQUAL, Listener.ON_DEMAND)
 COMPILED = (Listener.ONE_MODEL, Listener.UNEQUAL)
+EXPORT = (Listener.ONE_MODEL,)
 
 SCALING = (Listener.GRADIENTS, Listener.BUCKETS)
 # UNEQUAL weights the gradient, and METHOD needs the loss that belongs to it.

@@ -20,6 +20,7 @@ from thinwire._base.torch_internals import (
     FORWARD_HOOKS,
     FORWARD_PRE_HOOKS,
     HOOK_TABLES,
+    is_exporting,
     never_compile,
 )
 from thinwire.loop.observer._calls import Kind, kind_of_pass
@@ -64,6 +65,8 @@ class _Hook:
         # The compiler may inline this method, so a graph is whole if it returns early.
         compiled = getattr(module, COMPILED_IN_PLACE, None)
         if isinstance(compiled, _CompiledCall) and compiled.is_running:
+            return None
+        if is_exporting():  # the model's weights are only symbols then
             return None
         if is_in_whole_graph() and kind_of_pass(module) is not Kind.TRAINING:
             return None  # an evaluation has got its weights by the event `compiled`

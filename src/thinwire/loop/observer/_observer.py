@@ -78,6 +78,7 @@ class Observer:
         before_wrapper: a DDP module or its `forward` is called, before any of its hooks.
         after_wrapper: that call has returned; also gets the output.
         compiled: a function or module of `torch.compile` is about to run.
+        export: `torch.export.export` is about to trace a model, also for ONNX.
         scaling: a GradScaler is about to scale a loss.
         backward: around `torch.autograd.backward`.
         gradient: around `torch.autograd.grad`.
@@ -114,6 +115,11 @@ class Observer:
         )
         self.compiled = Event[Callable[[], object]](
             order.COMPILED, lambda _: wrap(COMPILED_CALL, self._on_compiled)
+        )
+        self.export = Event[Callable[[], object]](
+            order.EXPORT,
+            lambda _: patch_everywhere("torch.export", ["export"], self._on_export),
+            by_name=True,
         )
 
         self._scale = _Shared(lambda: wrap(f"{_SCALER}.scale", self._on_scale))
@@ -228,6 +234,10 @@ class Observer:
         if callable(compiler):  # `torch.compiler.disable` comes here too, without one
             self.compiled.tell()
         return plain(compiler)
+
+    def _on_export(self, _: str, plain: Any, /, *args: Any, **kwargs: Any) -> Any:
+        self.export.tell()
+        return plain(*args, **kwargs)
 
     def _on_scale(self, plain: Any, scaler: torch.GradScaler, outputs: Any) -> Any:
         self.scaling.tell(scaler)

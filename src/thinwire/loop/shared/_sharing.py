@@ -140,6 +140,7 @@ class Sharing:
             undo.callback(observer.before_forward(module, Listener.ONE_MODEL, self._on_forward))
             # Gradients that are left over at an epoch's end are followed by no step.
             undo.callback(observer.loss.listen(Listener.ONE_MODEL, lambda _: self._start_reads()))
+            undo.callback(observer.export.listen(Listener.ONE_MODEL, self._on_state_dict))
             for model, reads in zip(members(module), self._reads, strict=True):
                 uncompiled = getattr(model, "_orig_mod", model)
                 undo.callback(add_state_dict_hook(uncompiled, self._on_state_dict))
