@@ -16,8 +16,10 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
 from framework_hosts import gathered, said
 from torch import nn
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.export import export
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
@@ -176,6 +178,30 @@ def test_an_export_inside_a_round_holds_the_mean_and_the_training_goes_on(mode, 
             net.train()
 
     assert torch.equal(weights_after(export_on_rank_0), weights_after(lambda _: None))
+
+
+def test_a_distributed_checkpoint_holds_rank_0s_optimizer_and_a_script_can_go_back_to_it(tmp_path):
+    training = Training("hook").train(8)
+    weight = training.net[1].weight
+    saved_weight = weight.clone()
+
+    def state():
+        model, optimizer = get_state_dict(training.model, training.optimizer)
+        return {"model_state_dict": model, "optim_state_dict": optimizer}
+
+    def moments():
+        return [x.tolist() for each in training.optimizer.state.values() for x in each.values()]
+
+    first, second = gathered(moments())[:2]
+    assert first != second
+    dcp.save(state(), checkpoint_id=tmp_path / "best")
+    training.train(4)
+    dcp.load(loaded := state(), checkpoint_id=tmp_path / "best")
+    set_state_dict(training.model, training.optimizer, **loaded)
+    assert torch.equal(weight, saved_weight)
+    assert moments() == first
+    training.train(4)
+    tw.finish()
 
 
 def test_a_wrapper_whose_buckets_thinwire_sends_can_be_saved_whole():

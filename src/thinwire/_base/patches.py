@@ -173,6 +173,12 @@ register(
     Row(_DDP, "reducer logger", "to free the buckets until DDP exchanges gradients again"),
     Row(_DDP, "__call__", "to learn that a rank is about to wait in another model's wrapper"),
     Row("json.JSONEncoder", "iterencode", "to leave the method's state out of an optimizer's JSON"),
+    Row(
+        "torch.distributed.checkpoint.DefaultSavePlanner",
+        "create_global_plan",
+        "to take an optimizer's whole state from one rank, also after the training",
+        "warn",
+    ),
     Row(_DDP, "forward", "to see a pass for which the script calls this method directly"),
     Row("torch.optim.Optimizer", "add_param_group", "to notice a script's further optimizers"),
     Row(

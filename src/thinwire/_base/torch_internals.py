@@ -237,10 +237,7 @@ def saves_on_cpu() -> bool:
     if not getattr(pack, "__qualname__", "").startswith("save_on_cpu."):
         return False
     # torch shows only the innermost hooks.
-    modules = (
-        frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(sys._getframe())
-    )
-    return "torch.utils.checkpoint" not in modules
+    return not is_called_from("torch.utils.checkpoint")
 
 
 def is_transformed() -> bool:
@@ -315,10 +312,15 @@ vars(traces_whole_graph)["_dynamo_marked_constant"] = True
 is_exporting: Callable[[], bool] = getattr(torch.compiler, "is_exporting", bool)  # from torch 2.7
 
 
+def is_called_from(package: str) -> bool:
+    """Whether code of this package or module is among the callers."""
+    frames = traceback.walk_stack(sys._getframe())
+    return any(str(frame.f_globals.get("__name__")).startswith(package) for frame, _ in frames)
+
+
 def is_called_by_compiled() -> bool:
     """Whether a function or module of `torch.compile` is among the callers."""
-    frames = traceback.walk_stack(sys._getframe())
-    return any(frame.f_globals.get("__name__") == "torch._dynamo.eval_frame" for frame, _ in frames)
+    return is_called_from("torch._dynamo.eval_frame")
 
 
 def has_compiled() -> bool:
