@@ -231,8 +231,8 @@ def _encode_without(
 
 @cache
 def _save_one_ranks_copies() -> None:
-    """`torch.distributed.checkpoint` takes each tensor from any rank that has it. After local steps,
-    one rank's mean of the gradients over another's mean of their squares can be an endless step.
+    """`torch.distributed.checkpoint` takes each tensor from any rank that has it. After local
+    steps, Adam would then divide one rank's gradients by another's, which may be zero.
 
     This stays after the training, since a script may save only then.
     """
