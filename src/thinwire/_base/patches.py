@@ -179,6 +179,7 @@ register(
         "to take an optimizer's whole state from one rank, also after the training",
         "warn",
     ),
+    Row("torch.export", "export", "to export the ranks' mean", "skip"),
     Row(_DDP, "forward", "to see a pass for which the script calls this method directly"),
     Row("torch.optim.Optimizer", "add_param_group", "to notice a script's further optimizers"),
     Row(
@@ -410,7 +411,6 @@ register(
     Row("torch.optim.Optimizer", "state_dict", "to save the optimizer's state of all ranks"),
     Row("transformers.Trainer", "predict", "to give all ranks the predictions", "skip"),
     Row("torch", "save", "to save the weights of all ranks", "skip"),
-    Row("torch.export", "export", "to export the weights of all ranks", "skip"),
     Row("safetensors.torch", "save save_file", "to save the weights of all ranks", "skip"),
     Row("torch.distributed", "barrier", "to answer rank 0 while waiting for it", "skip"),
     Row("peft.PeftModel", "__init__ save_pretrained", "to save the whole adapter"),

@@ -305,11 +305,15 @@ def traces_whole_graph() -> bool:
     return False
 
 
+def is_exporting() -> bool:
+    """Whether `torch.export` traces the caller. Where torch's own function is traced, older
+    compilers take it for true, also outside an export. torch 2.6 lacks it."""
+    return getattr(torch.compiler, "is_exporting", bool)()
+
+
 # As by `torch.compiler.assume_constant_result`, which would import the compiler.
 vars(traces_whole_graph)["_dynamo_marked_constant"] = True
-
-
-is_exporting: Callable[[], bool] = getattr(torch.compiler, "is_exporting", bool)  # from torch 2.7
+vars(is_exporting)["_dynamo_marked_constant"] = True
 
 
 def is_called_from(package: str) -> bool:
