@@ -319,7 +319,7 @@ class ScriptCheckpoints:
     def _embed(self, optimizer: Optimizer, state: dict[str, Any]) -> None:
         """In the first parameter group, whose keys `load_state_dict` keeps: so it doesn't matter
         whether a script loads before or after its `ddp_hook`."""
-        # That loader fills only the keys that a new run has, and would tear up those of this one.
+        # Its loader skips keys that a new run lacks, and turns the ranks' numbers into strings.
         if is_called_from(_DCP):
             return
         if self._trained and self._hook.stateful and not asked_by_thinwire():
