@@ -19,7 +19,7 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from framework_hosts import gathered, said
 from torch import nn
-from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_dict, set_state_dict
 from torch.export import export
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
@@ -180,24 +180,34 @@ def test_an_export_inside_a_round_holds_the_mean_and_the_training_goes_on(mode, 
     assert torch.equal(weights_after(export_on_rank_0), weights_after(lambda _: None))
 
 
-def test_a_distributed_checkpoint_holds_rank_0s_optimizer_and_a_script_can_go_back_to_it(tmp_path):
+@pytest.mark.parametrize("way", ["plain", "get_state_dict", "flattened"])
+def test_a_distributed_checkpoint_holds_rank_0s_optimizer_and_can_be_loaded_again(tmp_path, way):
     training = Training("hook").train(8)
+    model, optimizer = training.model, training.optimizer
     weight = training.net[1].weight
     saved_weight = weight.clone()
+    options = StateDictOptions(flatten_optimizer_state_dict=way == "flattened")
 
     def state():
-        model, optimizer = get_state_dict(training.model, training.optimizer)
-        return {"model_state_dict": model, "optim_state_dict": optimizer}
+        if way == "plain":
+            dicts = model.state_dict(), optimizer.state_dict()
+        else:
+            dicts = get_state_dict(model, optimizer, options=options)
+        return dict(zip(("model_state_dict", "optim_state_dict"), dicts, strict=True))
 
     def moments():
-        return [x.tolist() for each in training.optimizer.state.values() for x in each.values()]
+        return [x.tolist() for each in optimizer.state.values() for x in each.values()]
 
     first, second = gathered(moments())[:2]
     assert first != second
     dcp.save(state(), checkpoint_id=tmp_path / "best")
     training.train(4)
     dcp.load(loaded := state(), checkpoint_id=tmp_path / "best")
-    set_state_dict(training.model, training.optimizer, **loaded)
+    if way == "plain":
+        model.load_state_dict(loaded["model_state_dict"])
+        optimizer.load_state_dict(loaded["optim_state_dict"])
+    else:
+        set_state_dict(model, optimizer, **loaded, options=options)
     assert torch.equal(weight, saved_weight)
     assert moments() == first
     training.train(4)

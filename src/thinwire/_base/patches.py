@@ -173,11 +173,14 @@ register(
     Row(_DDP, "reducer logger", "to free the buckets until DDP exchanges gradients again"),
     Row(_DDP, "__call__", "to learn that a rank is about to wait in another model's wrapper"),
     Row("json.JSONEncoder", "iterencode", "to leave the method's state out of an optimizer's JSON"),
-    Row(
-        "torch.distributed.checkpoint.DefaultSavePlanner",
-        "create_global_plan",
-        "to take an optimizer's whole state from one rank, also after the training",
-        "warn",
+    *(
+        Row(
+            f"torch.distributed.checkpoint.Default{kind}Planner",
+            "set_up_planner",
+            "to keep one rank's optimizer and no method's state, also after the training",
+            "warn",
+        )
+        for kind in ("Save", "Load")
     ),
     Row("torch.export", "export", "to export the ranks' mean", "skip"),
     Row(_DDP, "forward", "to see a pass for which the script calls this method directly"),

@@ -13,7 +13,7 @@ import itertools
 import os
 import weakref
 from collections.abc import Callable, Sequence
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,10 +22,9 @@ from torch import nn
 from torch.optim import Optimizer
 
 from thinwire._base.advice import worded
-from thinwire._base.importing import when_imported
 from thinwire._base.observing import tell
 from thinwire._base.patching import patch, substitute, this_thread
-from thinwire._base.torch_internals import is_called_from, tree_leaves, tree_map_only
+from thinwire._base.torch_internals import tree_leaves, tree_map_only
 from thinwire.checkpoints._files import read_file, write_file
 from thinwire.checkpoints.fingerprints import fingerprint
 from thinwire.loop.base._control import Control
@@ -40,6 +39,7 @@ from thinwire.loop.hooks._checkpoint_files import (
     part_name,
 )
 from thinwire.loop.hooks._group import has_lost_a_rank, share
+from thinwire.loop.hooks._torch_checkpoints import fit_planners
 from thinwire.loop.launch import current_launch
 from thinwire.loop.observer._calls import Forward
 from thinwire.loop.observer._listeners import Listener
@@ -52,8 +52,6 @@ KEY = "thinwire"
 
 load_watchers: list[Callable[[str], None]] = []
 """Called with the folder before Accelerate's `load_state` waits for the other ranks. May block."""
-
-_DCP = "torch.distributed.checkpoint"
 
 _HELD = "thinwire: rank 0 holds "
 """Travels with a digest in the place of a tensor."""
@@ -229,22 +227,6 @@ def _encode_without(
         group[key] = parts
 
 
-@cache
-def _save_one_ranks_copies() -> None:
-    """`torch.distributed.checkpoint` takes each tensor from any rank that has it. After local
-    steps, Adam would then divide one rank's gradients by another's, which may be zero.
-
-    This stays after the training, since a script may save only then.
-    """
-
-    def from_lowest_rank(plain: Any, planner: Any, *args: Any, **kwargs: Any) -> Any:
-        planner.dedup_save_to_lowest_rank = True
-        return plain(planner, *args, **kwargs)
-
-    target = f"{_DCP}.DefaultSavePlanner.create_global_plan"
-    when_imported(_DCP, lambda _: patch(target, from_lowest_rank))
-
-
 class ScriptCheckpoints:
     """Carries a hook's state in the checkpoints of a script that owns its loop.
 
@@ -260,7 +242,7 @@ class ScriptCheckpoints:
         self._saving: dict[int, Part] | None = None
         self._trained = self._by_thinwire = False
         self._until_training = hook.undo.enter_context(contextlib.ExitStack())
-        _save_one_ranks_copies()
+        fit_planners(KEY)
         taken = _keys_in.setdefault(self._optimizer, set())
         keys = (f"{KEY} {index}" if index else KEY for index in itertools.count())
         self._key = next(key for key in keys if key not in taken)
@@ -319,9 +301,6 @@ class ScriptCheckpoints:
     def _embed(self, optimizer: Optimizer, state: dict[str, Any]) -> None:
         """In the first parameter group, whose keys `load_state_dict` keeps: so it doesn't matter
         whether a script loads before or after its `ddp_hook`."""
-        # Its loader skips keys that a new run lacks, and turns the ranks' numbers into strings.
-        if is_called_from(_DCP):
-            return
         if self._trained and self._hook.stateful and not asked_by_thinwire():
             parts, self._saving = self._saving, None
             if parts is None:
