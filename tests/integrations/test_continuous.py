@@ -250,6 +250,23 @@ def sharp_head(ranks, rank, make_model):
     return (head(x) - y).square().mean().item()
 
 
+def test_a_wait_in_the_first_steps_states_no_time_of_one_host_that_it_cant_know(monkeypatch):
+    monkeypatch.setattr(_gap, "_LIMIT", -1.0)  # the first round begins a wait
+    model = DistributedDataParallel(nn.Linear(4, 4))
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    with said(verbose=False) as messages:
+        tw.ddp_hook(model, method="continuous", pace="equal")
+        for _ in range(6):
+            loss = model(torch.ones(4)).square().mean()
+            time.sleep(0.2)
+            loss.backward()
+            optimizer.step()
+        tw.finish()
+    lines = [text for text in messages() if "waits for its own round" in text]
+    assert len(lines) == (tw.rank() == 0)
+    assert not any("One host alone" in line for line in lines)
+
+
 def test_a_rate_that_a_late_merge_does_not_bear_ends_at_ddps_error():
     def hooked(head):
         model = DistributedDataParallel(head)

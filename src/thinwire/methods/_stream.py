@@ -77,6 +77,9 @@ _JUMP_STEPS = 10
 """An edit is a jump from so many times a step's change, or from as many as a round has steps. A
 smaller one is rounded no worse than the steps are."""
 
+_TIMED_FROM = 5
+"""The step from which all ranks' times are of whole steps. A script's first is timed in part."""
+
 _serial = itertools.count()
 """Names the streams of a process. After a restart, the last one may still be ending its round."""
 
@@ -477,7 +480,7 @@ class Stream:
         )
         if steering.form.bits < AVERAGE_BITS:
             line += ". So slow a link can't take all the drift back, and the loss may end higher"
-        if alone < waiting:
+        if alone < waiting and (self._script is None or self._steps >= _TIMED_FROM):
             line += f". One host alone would be sooner, with at most {format_time(alone)} a step"
         return line
 
