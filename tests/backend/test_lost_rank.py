@@ -4,6 +4,7 @@ import itertools
 import os
 import signal
 import threading
+import time
 
 import pytest
 import torch
@@ -11,9 +12,10 @@ import torch.distributed as dist
 
 from thinwire.collectives._backend import estimates
 from thinwire.collectives._surviving import SurvivingSum
-from thinwire.errors import PeerDiedError
+from thinwire.errors import DeadlockError, PeerDiedError
 from thinwire.loop.runtime.control import share
 from thinwire.testing.processes import Ended, run_processes
+from thinwire.wire import Packet, _deadlock, _transport
 from thinwire.wire._lost import Decider, allow_lost_hosts
 from thinwire.wire._transport import Transport
 from thinwire.wire.sockets import connect
@@ -181,3 +183,62 @@ def test_a_death_ends_the_run_if_rank_0_says_so_or_it_is_on_the_first_host(hosts
     first, second, _, last = on_hosts(never_summed, hosts, goes_on)
     for error in first, second, last:
         assert (type(error), error.rank) == (PeerDiedError, 2)
+
+
+def hang_until_lost(comm, decider):
+    """The last rank hangs. As after Ctrl-C, rank 0 hears of its end from the launcher, so that
+    nothing moves on the wire."""
+    if comm.rank == 0:
+        threading.Timer(3.0, decider.lose, ([comm.size - 1], "Ctrl-C", False)).start()
+    if comm.rank == comm.size - 1:
+        time.sleep(5.0)
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def beat_before_the_waits_wake(rank, size, then_crossed):
+    _deadlock.STANDSTILL, _transport._EVERY = 1.0, 0.25
+    leave_behind = Transport.leave_behind
+
+    def leave_and_beat(transport, lost):
+        transport.loop.after(0.0, transport.heartbeat._beat)
+        leave_behind(transport, lost)
+
+    Transport.leave_behind = leave_and_beat
+    decider = Decider(lambda: True, lambda *_: None)
+    allow_lost_hosts(decider)
+    with connect(may_lose=True) as comm:
+        comm.watch_script()
+        hang_until_lost(comm, decider)
+        comm.wait(size - 1, "hung")
+        if then_crossed:
+            comm.wait(1 - rank, "never")
+        return comm.lost
+
+
+@pytest.mark.parametrize("hosts", ["ab", "abc"])
+def test_ranks_that_have_waited_for_a_hung_one_are_not_deadlocked_when_it_is_lost(hosts):
+    *survivors, _ = on_hosts(beat_before_the_waits_wake, hosts, False)
+    assert survivors == [(len(survivors),)] * len(survivors)
+
+
+def test_a_deadlock_of_the_survivors_is_still_found():
+    errors = on_hosts(beat_before_the_waits_wake, "abc", True)[:2]
+    found = [error for error in errors if isinstance(error, DeadlockError)]
+    assert "wait for each other in different collectives" in str(found[0])
+
+
+def waiting_in_a_chain(rank, size):
+    decider = Decider(lambda: True, lambda *_: None)
+    allow_lost_hosts(decider)
+    # Rank 0 often asks whether its wait has hope, and rank 1 rarely says what it waits for.
+    with connect(may_lose=True, deadline=16.0 if rank else 1.0) as comm:
+        hang_until_lost(comm, decider)
+        comm.wait(rank + 1, "chain")
+        if rank == 1:
+            time.sleep(2.0)
+            comm.post(0, Packet(()), "chain")
+        return comm.lost
+
+
+def test_a_wait_past_its_deadline_goes_on_when_the_end_of_its_chain_is_lost():
+    assert on_hosts(waiting_in_a_chain, "abc")[:2] == [(2,), (2,)]

@@ -475,6 +475,7 @@ class Transport:
         """The run goes on without this rank, so nothing further of it is read."""
         self.channels[rank].close()
         self.gone[rank] = "lost"
+        self.heartbeat.on_lost()
         self._wake_all()
 
     def died(self, process: int, cause: int, text: str, kind: FailureKind) -> None:
@@ -543,6 +544,7 @@ class _State(msgspec.Struct, array_like=True):
         waits: the endpoints that it waits for, each with a tag.
         position: where its script has stood still for long, if that is watched.
         absent: see `ScriptClock`; 0 unless that is watched.
+        num_lost: the number of lost ranks that it knows of.
     """
 
     every: float = _EVERY
@@ -551,6 +553,7 @@ class _State(msgspec.Struct, array_like=True):
     waits: list[tuple[int, bytes]] = []
     position: Position | None = None
     absent: float = 0.0
+    num_lost: int = 0
 
 
 class Heartbeat:
@@ -591,6 +594,7 @@ class Heartbeat:
         self._transport = transport
         self._last = self._moved = time.monotonic()
         self._queued = 0
+        self._num_lost = 0
         self._turns = -1
         self._states: dict[int, tuple[float, _State]] = {}
         self._clock = ScriptClock()
@@ -612,6 +616,11 @@ class Heartbeat:
         channel.last_sign = channel.last_heard
         self._states[channel.peer] = time.monotonic(), msgspec.msgpack.decode(sign, type=_State)
 
+    def on_lost(self) -> None:
+        """A lost rank ends the waits for it, so how long any rank has waited no longer counts."""
+        self._num_lost += 1
+        self._moved = time.monotonic()
+
     def _beat(self) -> None:
         transport, now = self._transport, time.monotonic()
         channels = list(transport.channels.values())
@@ -631,6 +640,7 @@ class Heartbeat:
             if channel.peer and channel.open and now - channel.last_heard > self._patience:
                 transport.lose(channel, "fell silent")
         own = self._state(now)
+        own.num_lost = self._num_lost
         if self.script is not None:
             self._watch_script(self.script, own, now)
         if on_stall:
@@ -730,9 +740,10 @@ class Heartbeat:
 
     def _said(self, process: int) -> _State:
         """What another process has last said of itself. One that lives but has said nothing since
-        is busy: its interpreter is held, or its line is full."""
+        is busy: its interpreter is held, or its line is full. So is one that hadn't yet learnt of
+        a lost rank."""
         at, state = self._states.get(process, (self._last, _State()))
-        if time.monotonic() - at > 2 * state.every + 1.0:
+        if time.monotonic() - at > 2 * state.every + 1.0 or state.num_lost < self._num_lost:
             return _State(state.every, state.step)
         return state
 
