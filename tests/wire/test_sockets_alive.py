@@ -190,3 +190,24 @@ def test_a_warning_says_whether_the_other_computes_or_waits_itself():
     assert "Missing: rank 1 (pid " in first[0]
     assert "alive and busy, at step 5" in first[0]
     assert "alive, and itself waiting for rank 1 at step 5" in last[0]
+
+
+def leaving_a_chain(rank, size, dies):
+    # Rank 0 often asks whether its wait has hope, and rank 1 rarely says what it waits for.
+    with connect(losses="elastic", deadline=16.0 if rank else 1.0) as comm:
+        if rank == 0:
+            return values(comm.wait(1))
+        if rank == 1:
+            comm.wait(2)
+            compute(2.0)
+            comm.post(0, packet(7))
+        else:
+            compute(3.0)
+            if dies:
+                os.kill(os.getpid(), signal.SIGKILL)
+        return None
+
+
+@pytest.mark.parametrize("dies", [True, False])
+def test_a_wait_past_its_deadline_goes_on_when_an_elastic_rank_leaves_its_chain(dies):
+    assert run_processes(leaving_a_chain, 3, dies)[0] == [7.0]

@@ -475,7 +475,6 @@ class Transport:
         """The run goes on without this rank, so nothing further of it is read."""
         self.channels[rank].close()
         self.gone[rank] = "lost"
-        self.heartbeat.on_lost()
         self._wake_all()
 
     def died(self, process: int, cause: int, text: str, kind: FailureKind) -> None:
@@ -544,7 +543,7 @@ class _State(msgspec.Struct, array_like=True):
         waits: the endpoints that it waits for, each with a tag.
         position: where its script has stood still for long, if that is watched.
         absent: see `ScriptClock`; 0 unless that is watched.
-        num_lost: the number of lost ranks that it knows of.
+        num_gone: the number of endpoints that it knows to be gone.
     """
 
     every: float = _EVERY
@@ -553,7 +552,7 @@ class _State(msgspec.Struct, array_like=True):
     waits: list[tuple[int, bytes]] = []
     position: Position | None = None
     absent: float = 0.0
-    num_lost: int = 0
+    num_gone: int = 0
 
 
 class Heartbeat:
@@ -593,8 +592,7 @@ class Heartbeat:
         self.script: ScriptWatch | None = None
         self._transport = transport
         self._last = self._moved = time.monotonic()
-        self._queued = 0
-        self._num_lost = 0
+        self._progress = 0, 0
         self._turns = -1
         self._states: dict[int, tuple[float, _State]] = {}
         self._clock = ScriptClock()
@@ -616,11 +614,6 @@ class Heartbeat:
         channel.last_sign = channel.last_heard
         self._states[channel.peer] = time.monotonic(), msgspec.msgpack.decode(sign, type=_State)
 
-    def on_lost(self) -> None:
-        """A lost rank ends the waits for it, so how long any rank has waited no longer counts."""
-        self._num_lost += 1
-        self._moved = time.monotonic()
-
     def _beat(self) -> None:
         transport, now = self._transport, time.monotonic()
         channels = list(transport.channels.values())
@@ -640,7 +633,7 @@ class Heartbeat:
             if channel.peer and channel.open and now - channel.last_heard > self._patience:
                 transport.lose(channel, "fell silent")
         own = self._state(now)
-        own.num_lost = self._num_lost
+        own.num_gone = len(transport.gone)
         if self.script is not None:
             self._watch_script(self.script, own, now)
         if on_stall:
@@ -718,12 +711,13 @@ class Heartbeat:
         return transport.endpoints[transport.rank].meter.phases.current == "wait"
 
     def _look(self, now: float, blocked: bool) -> None:
-        """Note when something has last moved: a program, or bytes that came or went."""
+        """Note when something has last moved: a program, bytes that came or went, or an endpoint
+        that left, which ends the waits for it."""
         loop, channels = self._transport.loop, list(self._transport.channels.values())
-        queued = sum(c.queued for c in channels)
+        progress = sum(c.queued for c in channels), len(self._transport.gone)
         computes = loop.running and loop.turns == self._turns  # a task, since the last sign
-        if not blocked or computes or queued != self._queued:
-            self._moved, self._queued = now, queued
+        if not blocked or computes or progress != self._progress:
+            self._moved, self._progress = now, progress
             return
         came = [c.last_heard for c in channels if c.last_heard != c.last_sign]
         self._moved = max(self._moved, loop.last_wait, *came)
@@ -740,10 +734,11 @@ class Heartbeat:
 
     def _said(self, process: int) -> _State:
         """What another process has last said of itself. One that lives but has said nothing since
-        is busy: its interpreter is held, or its line is full. So is one that hadn't yet learnt of
-        a lost rank."""
+        is busy: its interpreter is held, or its line is full."""
         at, state = self._states.get(process, (self._last, _State()))
-        if time.monotonic() - at > 2 * state.every + 1.0 or state.num_lost < self._num_lost:
+        # An endpoint that has left since may have ended the wait that the state tells of.
+        is_outdated = state.num_gone < len(self._transport.gone)
+        if is_outdated or time.monotonic() - at > 2 * state.every + 1.0:
             return _State(state.every, state.step)
         return state
 
