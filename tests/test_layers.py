@@ -302,8 +302,8 @@ def test_other_packages_import_only_the_listed_private_modules():
 @pytest.mark.parametrize(
     ("text", "modules"),
     [
-        ("from thinwire.methods._stream import Stream", ["methods._stream"]),
-        ("def f():\n    from thinwire.methods import _stream", ["methods._stream"]),
+        ("from thinwire.methods._fitting import Stream", ["methods._fitting"]),
+        ("def f():\n    from thinwire.methods import _fitting", ["methods._fitting"]),
         ("import thinwire.run._tasks.real", ["run._tasks.real"]),
         ("from thinwire.methods.base import Method", []),
         ("from thinwire._base.flat import Flat", []),

@@ -47,9 +47,9 @@ from thinwire._base.scattered import Scattered
 from thinwire._base.thin_rounds import bits_of
 from thinwire.compress import changes, few_bits
 from thinwire.loop.interface import running
-from thinwire.methods import _steering
-from thinwire.methods._coded_changes import Changes, code, merge, prepare_changes, scaled
-from thinwire.methods._coded_sums import _sum_between
+from thinwire.methods.continuous import _steering
+from thinwire.methods.continuous._coded_changes import Changes, code, merge, prepare_changes, scaled
+from thinwire.methods.continuous._coded_sums import _sum_between
 
 WARM_UP, STEPS = 8, 16
 SLEEP = 0.004

@@ -16,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 import thinwire as tw
 from thinwire.loop.core._running import running
 from thinwire.loop.shared import _sharing
-from thinwire.methods import _gap, _steering
+from thinwire.methods.continuous import _gap, _steering
 from thinwire.testing.processes import run_processes
 
 pytestmark = pytest.mark.device(gpus=2)

@@ -212,7 +212,7 @@ def test_a_script_that_hangs_on_a_joiner_is_named_with_a_cure_that_holds(pc, met
 
 LOADS = """
 import os, sys, time, torch, torch.distributed as dist
-from thinwire.methods import _jumps
+from thinwire.methods.continuous import _jumps
 
 dist.init_process_group("gloo")
 rank = dist.get_rank()
@@ -244,7 +244,7 @@ def test_the_survivors_agree_on_loaded_weights_although_their_sender_is_lost(pc)
 
 THIN = """
 import os, time, torch, torch.distributed as dist
-from thinwire.methods import _coded_changes, _steering
+from thinwire.methods.continuous import _coded_changes, _steering
 
 _steering.choose_form = lambda **_: _steering.RoundForm(bits=0.5, density=0.08)
 dist.init_process_group("gloo")

@@ -18,7 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 import thinwire as tw
 from thinwire.loop.core._running import running
 from thinwire.loop.shared import _sharing
-from thinwire.methods import _gap, _steering, _stream
+from thinwire.methods.continuous import _gap, _steering, _stream
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("on_hosts")]
 on_two_and_three = pytest.mark.parametrize("num_hosts", [2, 3])

@@ -30,7 +30,7 @@ from thinwire.loop.base import _links
 from thinwire.loop.core._refuse import why_not_in_loops
 from thinwire.loop.core._timing import StepTimer
 from thinwire.methods import METHODS, load_method
-from thinwire.methods._stream import Stream
+from thinwire.methods.continuous._stream import Stream
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("on_hosts")]
 

@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import thinwire as tw
 from thinwire.loop.shared import _mean, _model
-from thinwire.methods import _round_tasks
+from thinwire.methods.continuous import _round_tasks
 from thinwire.wire import _deadlock
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures("on_hosts")]

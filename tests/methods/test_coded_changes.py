@@ -18,7 +18,7 @@ from thinwire.compress._sign_code import pack_signs, unpack_signs
 from thinwire.compress._signs import GROUP, OVERSHOOT
 from thinwire.compress.few_bits import BLOCK, from_e3m0, to_e3m0
 from thinwire.errors import InputError
-from thinwire.methods._coded_changes import Changes, code, merge, prepare_changes, scaled
+from thinwire.methods.continuous._coded_changes import Changes, code, merge, prepare_changes, scaled
 
 COMM = SimpleNamespace(spend=lambda work: None)
 

@@ -8,7 +8,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from thinwire.methods import Continuous, _gap, _stream
+from thinwire.methods import Continuous
+from thinwire.methods.continuous import _gap, _stream
 from thinwire.wire.base import Work
 from thinwire.wire.virtual import World
 from thinwire.worker import Plan, Worker

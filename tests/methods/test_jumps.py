@@ -8,7 +8,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from thinwire.methods import Continuous, _round_tasks, _stream
+from thinwire.methods import Continuous
+from thinwire.methods.continuous import _round_tasks, _stream
 from thinwire.methods.meetings import Place
 from thinwire.wire.base import Work
 from thinwire.wire.virtual import World

@@ -14,11 +14,11 @@ from thinwire.cluster import Site
 from thinwire.compress.few_bits import BLOCK
 from thinwire.errors import WorkerFailedError
 from thinwire.methods import Continuous
-from thinwire.methods._coded_changes import is_finite
-from thinwire.methods._common_model import CommonModel
-from thinwire.methods._rest import Rest
-from thinwire.methods._round_tasks import Rounds
-from thinwire.methods._steering import Reading, Steering
+from thinwire.methods.continuous._coded_changes import is_finite
+from thinwire.methods.continuous._common_model import CommonModel
+from thinwire.methods.continuous._rest import Rest
+from thinwire.methods.continuous._round_tasks import Rounds
+from thinwire.methods.continuous._steering import Reading, Steering
 from thinwire.wire.base import Work
 from thinwire.wire.virtual import World
 from thinwire.worker import Plan, Worker

@@ -501,7 +501,7 @@ def test_every_host_says_how_it_goes_and_whether_it_helped(tmp_path, flags, labe
 
 COMPILES_LONG = """
 from thinwire._base import clock, compiling
-from thinwire.methods import _stream
+from thinwire.methods.continuous import _stream
 real_clock, waits = clock.perf_counter_ns, []
 clock.perf_counter_ns = lambda: real_clock() + len(waits) * 10**14
 def takes_a_day(call): return lambda *args: waits.append(call) or call(*args)
@@ -534,7 +534,7 @@ def test_no_clock_counts_the_compiling_and_the_summary_has_the_records_figures(t
 
 HEAVY_OPTIMIZER = """
 from thinwire._base import clock
-from thinwire.methods import _stream
+from thinwire.methods.continuous import _stream
 real_clock, hours = clock.perf_counter_ns, []
 clock.perf_counter_ns = lambda: real_clock() + sum(hours) * 3600 * 10**9
 end_step = _stream.Stream.end_step

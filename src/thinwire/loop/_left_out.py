@@ -7,8 +7,7 @@ from collections.abc import Sequence
 
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.dealing._on_demand import Desk, desks
-from thinwire.methods import Continuous
-from thinwire.methods._stream import averaged_step
+from thinwire.methods.continuous.interface import averaging_of
 
 _KEPT = 4096
 """Batches that are remembered. No method lets a rank's updates wait for nearly so many."""
@@ -64,8 +63,8 @@ class LeftOut:
 
 
 def _last_step(loop: Loop, rank: int) -> float:
-    if isinstance(loop.method, Continuous):
-        return averaged_step(loop.worker, rank)
+    if loop.method.in_background:
+        return averaging_of(loop.worker).averaged_step(rank)
     for server in loop.body.served:
         return server.committed_steps.get(rank, 0)
     return loop.steps

@@ -16,7 +16,7 @@ from torch import nn
 
 from thinwire._base.flat import Flat, digest
 from thinwire.errors import InputError
-from thinwire.loop.auto._chooser import Chooser
+from thinwire.loop.auto._chooser import Chooser, has_choices
 from thinwire.loop.auto._merges import MergeCheck
 from thinwire.loop.auto._suited import SuitedSettings, facts_of, given_settings
 from thinwire.loop.base._control import connect_ranks
@@ -42,7 +42,7 @@ from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.record._journal import Asked, Training, asked
 from thinwire.loop.record._start import start_journal
 from thinwire.loop.shared._own_loop import keep_one_model
-from thinwire.methods import Auto, Continuous, Method, build_method, load_method
+from thinwire.methods import Auto, Method, build_method, load_method
 from thinwire.methods._fitting import RULES, Facts, fitted
 from thinwire.methods.fit import check_optimizer
 from thinwire.methods.table import python_arguments, resolve_alias, split_as_typed
@@ -212,7 +212,7 @@ def begin_loops(
         loops[0].events.after_step.listen(Listener.UNEXCHANGED, unexchanged)
     method = loops[0].method
     merge_checks = [MergeCheck(loop) for loop in loops if loop.comm.size > 1]
-    if isinstance(method, Auto) or (isinstance(method, Continuous) and loops[0].comm.size > 1):
+    if has_choices(method, loops[0].comm.size):
         chooser = Chooser(loops, method, merge_checks, given["clipping"], given["non_finite"])
         for loop in loops:
             loop.chooser = chooser
@@ -255,7 +255,7 @@ def _begin(
     if samples is not None:
         _check_samples(samples, chosen)
     # `continuous` averages as often as the link allows, and warns by itself of long rounds.
-    if size() > 1 and not isinstance(chosen, Auto | Continuous):
+    if size() > 1 and not (isinstance(chosen, Auto) or chosen.in_background):
         warn_of_lora(chosen, model)
     rules = rules_for(chosen, accumulate, clipping, non_finite)
     for group in optimizer.param_groups:

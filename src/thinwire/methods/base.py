@@ -244,6 +244,12 @@ class Method(ABC):
         return self.traits.synchronous
 
     @property
+    def in_background(self) -> bool:
+        """Whether the workers take local steps that are averaged beside the following ones, as
+        under `continuous`. No step is then a meeting of all workers."""
+        return False
+
+    @property
     def paced(self) -> bool:
         """Whether the workers synchronize after rounds in which faster ones take more steps."""
         return self.traits.synchronous and not (self.num_servers or self.equal_steps)

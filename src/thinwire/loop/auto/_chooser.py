@@ -15,6 +15,7 @@ import weakref
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
+from typing import TypeGuard
 
 from thinwire._base.advice import method_words
 from thinwire.loop.auto._drift import GradientSigns
@@ -57,6 +58,11 @@ _STORED = ("auto", "ssgd", "continuous", "localsgd", "diloco", "streaming", "spa
 """The methods that a checkpoint of `auto` may hold, also one of an earlier release."""
 
 
+def has_choices(method: Method, size: int) -> TypeGuard[Auto | Continuous]:
+    """Whether a loop of this method on so many ranks needs a `Chooser`."""
+    return isinstance(method, Auto) or (isinstance(method, Continuous) and size > 1)
+
+
 class Chooser:
     """Chooses one method for the loops of a model. See `Choosing` for when it is called.
 
@@ -87,7 +93,7 @@ class Chooser:
         self._gather = self._first.control.gather("auto")
         self._reviews = Reviews(self._first.control)
         self._is_reviewing = asked.pace == "speed"
-        self._are_apart = isinstance(asked, Continuous)
+        self._are_apart = asked.in_background
         self._has_surveyed = False
         self._merge_checks = merge_checks
         self._is_checking = False  # whether local steps still depend on the optimizers' verdicts
@@ -117,7 +123,7 @@ class Chooser:
         if method != self._first.method or self.pending:
             self._switch(method)
             has_parted = size > 1 and steps > 0 and not method.exact
-            self._are_apart = has_parted or isinstance(method, Continuous)
+            self._are_apart = has_parted or method.in_background
             is_undecided = isinstance(method, Auto) or steps < TIMED_STEPS
             is_undecided &= isinstance(method, Auto | SSGD) or chooses_pace(method)
             self.pending = is_undecided or self._comm.size == 1
@@ -157,7 +163,7 @@ class Chooser:
         if self.pending and self._comm.size == 1:  # resumed from several ranks
             self.pending = False
             self._switch(self._asked)
-        if not self.pending or self._has_surveyed or isinstance(self._first.method, Continuous):
+        if not self.pending or self._has_surveyed or self._first.method.in_background:
             return
         self._first.wait_for_device()
         self._has_surveyed = True
@@ -186,7 +192,7 @@ class Chooser:
         self._tell_of_equal_steps()
         if self._is_reviewing and not self._first.method.follows_speed:
             self._timer.end()
-        if isinstance(self._first.method, Continuous) and self._signs.is_watching:
+        if self._first.method.in_background and self._signs.is_watching:
             largest = max((loop.flat for loop in self._loops), key=lambda flat: len(flat.params_P))
             self._signs.add(largest.scattered_grad())
         if not self._first.method.follows_speed:
@@ -326,7 +332,7 @@ class Chooser:
         if len(self._timer.seconds) < self._num_timed:
             self._num_timed = max(self._num_timed, max(workers) + 2)
         times = tuple(max(step_time, 1e-9) for step_time in times)
-        if isinstance(self._asked, Continuous):  # its own traffic would disturb the probes
+        if self._asked.in_background:  # its own traffic would disturb the probes
             link = Link(nbytes)
         elif self._link is None or self._link.nbytes != nbytes:  # layers may have been unfrozen
             probe = partial(time_link, nbytes=nbytes, codes_on_cpu=vectors[0].is_cpu)
@@ -427,7 +433,9 @@ class Chooser:
     # A run that changes.
 
     def _begin_reviews(self, steps: int) -> None:
-        self._is_reviewing = isinstance(self._first.method, SSGD | Continuous)
+        self._is_reviewing = (
+            isinstance(self._first.method, SSGD) or self._first.method.in_background
+        )
         self._reviews.restart(steps)
         self._timer.clear()
 

@@ -23,7 +23,6 @@ import torch
 from thinwire._base.advice import method_words
 from thinwire._base.torch_internals import STEP_SCHEDULED, step_hooks
 from thinwire.loop.core._loop import Loop
-from thinwire.methods import Continuous
 
 _SAMPLES = 4096
 """Weights that are read. Half of them are shifted, and the others show the step's own update."""
@@ -104,7 +103,7 @@ class MergeCheck:
         loop = self._loop
         if not (self._is_started or self._is_over) and loop.body.weighs_updates:
             # A resumed run must have the bits of the whole one, where the method promises that.
-            may_probe = not loop.worker.steps or isinstance(loop.method, Continuous)
+            may_probe = not loop.worker.steps or loop.method.in_background
             self._is_started = may_probe and _may_undo(loop)
             self._is_over = not self._is_started
         if self._is_over or not self._is_started:

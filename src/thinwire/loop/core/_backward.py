@@ -16,7 +16,7 @@ import torch
 from thinwire._base.fibers import inside_backward
 from thinwire._base.flat import Flat
 from thinwire._base.torch_internals import tree_leaves, version
-from thinwire.methods._gap import Backward
+from thinwire.methods.continuous.interface import Backward
 
 _TENSORS, _VALUES = 6, 4096
 """The sample has about so many values from each of so many gradients."""

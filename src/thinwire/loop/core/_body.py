@@ -33,7 +33,7 @@ from thinwire.loop.core._states import Request, State
 from thinwire.loop.observer._steps import OptimizerPatch
 from thinwire.loop.record._journal import Journal, Values, say
 from thinwire.methods import Method
-from thinwire.methods._gap import Backward
+from thinwire.methods.continuous.interface import Backward
 from thinwire.methods.meetings import Place
 from thinwire.methods.serving import Served
 from thinwire.wire.base import Comm

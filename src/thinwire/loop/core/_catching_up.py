@@ -37,7 +37,7 @@ from thinwire.loop.observer._calls import Collective
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
 from thinwire.loop.runtime.control import packed, unpacked
-from thinwire.methods._stream import giving_way
+from thinwire.methods.continuous.interface import averaging_of
 from thinwire.wire._survivors import post_to_all
 
 _SPARE_STEPS, _PATIENCE = 16, 15.0
@@ -146,7 +146,9 @@ def wake_waiting() -> None:
 def _on_collective(make_call: Callable[[Collective], Any], call: Collective) -> Any:
     if not (call.blocks and call.spans(_members[0].loop.comm.size)):
         return make_call(call)
-    with giving_way([member.loop.worker for member in _members]):
+    with contextlib.ExitStack() as stack:
+        for member in _members:
+            stack.enter_context(averaging_of(member.loop.worker).giving_way())
         catch_up()
         return make_call(call)
 

@@ -82,8 +82,8 @@ from thinwire.loop.record._journal import Journal, Values
 from thinwire.loop.record._stats import Counts, Stats
 from thinwire.loop.runtime import MethodState, Runner
 from thinwire.loop.runtime.frozen import note_origin
-from thinwire.methods import Auto, Continuous, Method
-from thinwire.methods._stream import follows_settings
+from thinwire.methods import Auto, Method
+from thinwire.methods.continuous.interface import averaging_of
 from thinwire.methods.harm import Cautions
 from thinwire.wire.meter import Meter
 from thinwire.wire.sockets import SocketComm
@@ -382,14 +382,14 @@ class Loop:
         self.body.weighs_updates = takes_local_steps(method)
         self.decisions.follow(method)
         self._follow_gradients()
-        if self.runner.paused and follows_settings(self.worker, method):
+        if self.runner.paused and averaging_of(self.worker).follow(method):
             self.runner.switch(method, restarts=False)
         else:
             self.runner.switch(method)
         self.events.after_switch.tell()
 
     def _follow_gradients(self) -> None:
-        self.flat.set_loose(isinstance(self.method, Continuous) and self.comm.size > 1)
+        self.flat.set_loose(self.method.in_background and self.comm.size > 1)
 
     def keep(self, journal: Journal) -> None:
         """Write the training's steps and logged values to this journal from now on."""
@@ -427,7 +427,7 @@ class Loop:
             self.stops.append(self.length.watch_loaders())
         if self.method.takes_loss:
             self.stops.append(observer.loss.listen(Listener.METHOD, self._add_loss))
-        if several and isinstance(self.method, Auto | Continuous):
+        if several and (isinstance(self.method, Auto) or self.method.in_background):
             self.stops.append(observer.backward.listen(Listener.METHOD, self._on_backward))
         if self._cost is not None:
             self._cost.attach(self.model)
@@ -471,7 +471,7 @@ class Loop:
                 self.runner.advance(Request.FORWARD)
 
     def _on_backward(self, plain: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        if isinstance(self.method, Continuous):
+        if self.method.in_background:
             return self.body.backward.on_backward(plain, *args, **kwargs)
         return plain(*args, **kwargs)
 

@@ -23,7 +23,7 @@ from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._running import at_exit, running
 from thinwire.loop.observer._model_hooks import members
 from thinwire.loop.record._journal import Journal, Values, say
-from thinwire.methods import SSGD, Continuous, GTopK, Method, TopK
+from thinwire.methods import SSGD, GTopK, Method, TopK
 from thinwire.methods._fitting import has_settings
 from thinwire.methods.auto import chooses_pace
 from thinwire.methods.harm import Cautions
@@ -233,7 +233,7 @@ class AbstractHook(ABC):
                 "state. An exact resume needs a checkpoint from every rank, and as many ranks"
             )
             # Most scripts save on rank 0 alone, and no run of `continuous` repeats exactly anyway.
-            if not isinstance(self.method, Continuous):
+            if not self.method.in_background:
                 self._warn(text)
             elif rank == 0:
                 explain(text)

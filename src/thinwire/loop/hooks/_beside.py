@@ -20,7 +20,6 @@ from thinwire.loop.observer._calls import Forward
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
 from thinwire.loop.shared._sharing import Sharing
-from thinwire.methods import Continuous
 
 _sharings: list[Sharing] = []
 """Those of the hooks that are training."""
@@ -81,7 +80,7 @@ def _step_waits(loop: Loop) -> bool:
     method = loop.method
     if not loop.steps or (loop.chooser is not None and loop.chooser.pending):
         return True
-    if isinstance(method, Continuous) or not method.steps_together:
+    if method.in_background or not method.steps_together:
         return False
     return method.traits.lockstep or (loop.steps + 1) % method.period == 0
 

@@ -25,7 +25,7 @@ from thinwire.loop.observer._calls import Collective
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
 from thinwire.loop.shared._sharing import Sharing
-from thinwire.methods import Continuous, Method
+from thinwire.methods import Method
 from thinwire.units import format_time
 
 _WATCHED = 20
@@ -161,7 +161,7 @@ class Waits:
             cost = f", which took {format_time(self._seconds)} or {100 * share:.0f} % of the time"
         most = "Most" if 2 * count > self._sites.total() else f"{count} of them"
         method = self._loop.method
-        when = " between rounds" if _has_rounds(method) else ""
+        when = "" if method.in_background else " between rounds"
         tell(
             f"the ranks waited for each other{when} in {self._steps_with} of "
             f"{self._steps} steps: {self._sites.total()} collectives of torch.distributed{cost}. "
@@ -169,13 +169,8 @@ class Waits:
         )
 
 
-def _has_rounds(method: Method) -> bool:
-    """Whether its ranks meet after each `period`. That of `continuous` only bounds their lead."""
-    return not isinstance(method, Continuous)
-
-
 def _advice(remedy: str, method: Method) -> str:
-    if not _has_rounds(method):
+    if method.in_background:  # its `period` only bounds the ranks' lead
         return remedy.format(seldom="less often", interval="a larger number of steps")
     seldom = f"only every {method.period} steps, when a round has ended"
     return remedy.format(seldom=seldom, interval=f"a multiple of {method.period}")

@@ -15,7 +15,7 @@ from thinwire.loop.base._equalize import digests_of
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.shared._mean import Mean, Weights
 from thinwire.methods import Method
-from thinwire.methods._stream import common_model_of, has_caught_up, last_jump
+from thinwire.methods.continuous.interface import averaging_of
 from thinwire.wire.base import Comm
 
 _SMALL = 1 << 16
@@ -179,12 +179,12 @@ class SharedModel:
         """These tensors, with their values in the global model if the method rounds its changes.
         Weights that the script has edited may be far from that model, and get none."""
         edited, form = self.edited(), self._loops[-1].method.mean_form
-        jumps = [last_jump(loop.worker) for loop in self._loops]
+        jumps = [averaging_of(loop.worker).last_jump() for loop in self._loops]
         is_jumping = not all(is_settled for _, is_settled in jumps)
         loops = () if edited or is_jumping or form == "none" else self._loops
         names = {id(param): name for name, param in params.items()}
         places = [_places_in(loop, names) for loop in loops]
-        copiers = [common_model_of(loop.worker) for loop in loops]
+        copiers = [averaging_of(loop.worker).common_model() for loop in loops]
 
         def find_bases(comm: Comm) -> dict[str, torch.Tensor]:
             return _named([copy and copy(comm) for copy in copiers], places)
@@ -201,7 +201,8 @@ class SharedModel:
             jumped_at=max(step for step, _ in jumps),
             is_jumping=is_jumping,
             zeros=self._pruned_zeros() if edited else 0,
-            has_caught_up=is_streamed and all(has_caught_up(loop.worker) for loop in loops),
+            has_caught_up=is_streamed
+            and all(averaging_of(loop.worker).has_caught_up() for loop in loops),
         )
 
     def _sample(self) -> torch.Tensor:

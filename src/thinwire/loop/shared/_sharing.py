@@ -65,8 +65,7 @@ from thinwire.loop.shared._mean import (
 )
 from thinwire.loop.shared._model import SharedModel, always_equal, holds_shared_model
 from thinwire.loop.shared._rare_passes import RarePasses
-from thinwire.methods import Continuous
-from thinwire.methods._stream import note_last_save
+from thinwire.methods.continuous.interface import averaging_of
 from thinwire.units import format_size
 
 _UNTIL_WRITE = 5.0
@@ -183,7 +182,7 @@ class Sharing:
     @property
     def _keeps_averaging(self) -> bool:
         """Whether the ranks' models stay near each other, whatever steps they are at."""
-        return isinstance(self.loop.method, Continuous)
+        return self.loop.method.in_background
 
     def _gradient_versions(self) -> list[Any]:
         """Changes with each backward pass."""
@@ -569,7 +568,7 @@ class Sharing:
         self.saved = self.saved if self.saved[0] == self.loop.steps else (-1, {})
         if self._hooked and self._final is not None and self.saved[0] >= 0:
             for loop in self._loops:
-                note_last_save(loop.worker)  # see `settle`
+                averaging_of(loop.worker).note_last_save()  # see `settle`
         self.state = View.ENDED
         self._stop_reads()
         if self._service is not None:

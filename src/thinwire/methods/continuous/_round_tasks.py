@@ -26,13 +26,13 @@ import torch
 
 from thinwire import collectives
 from thinwire.errors import DeadlineError
-from thinwire.methods._coded_changes import Changes, Rests, Round, scaled
-from thinwire.methods._coded_sums import coded_sum
-from thinwire.methods._common_model import CommonModel, Offer
-from thinwire.methods._gap import Gap, GapReport
-from thinwire.methods._jumps import Jump, agree_on_jump
-from thinwire.methods._steering import Reading, Steering
-from thinwire.methods._transfers import Transfer
+from thinwire.methods.continuous._coded_changes import Changes, Rests, Round, scaled
+from thinwire.methods.continuous._coded_sums import coded_sum
+from thinwire.methods.continuous._common_model import CommonModel, Offer
+from thinwire.methods.continuous._gap import Gap, GapReport
+from thinwire.methods.continuous._jumps import Jump, agree_on_jump
+from thinwire.methods.continuous._steering import Reading, Steering
+from thinwire.methods.continuous._transfers import Transfer
 from thinwire.wire._survivors import among_survivors, lost_ranks, post_to_all
 from thinwire.wire.base import ANY, Arrival, Comm, Task
 from thinwire.wire.packet import Packet

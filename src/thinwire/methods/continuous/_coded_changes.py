@@ -32,7 +32,7 @@ from thinwire.compress.changes import (
 from thinwire.compress.cost import offer_work, pack_work, sum_work
 from thinwire.compress.few_bits import BLOCK
 from thinwire.errors import InputError
-from thinwire.methods._coded_sums import Buffers
+from thinwire.methods.continuous._coded_sums import Buffers
 from thinwire.wire.base import Comm
 from thinwire.wire.staging import HostCopy
 

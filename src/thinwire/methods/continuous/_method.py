@@ -1,12 +1,4 @@
-"""`continuous`: local steps, each of which is averaged while the next one is computed.
-
-    worker  ─ step ─┬─ step ─┬─ step ─┬─      after a step: merge the rounds that have ended,
-                    ▼        ▲▼       ▲▼      and begin the next
-    rounds          ├── 1 ──┤ ├── 2 ─┤ ├─
-
-`_stream.py` has the worker's side, `_round_tasks.py` the rounds, `_common_model.py` the state, and
-`_gap.py` the measurement that makes the steps wait.
-"""
+"""The settings of `continuous`, and its program."""
 
 from __future__ import annotations
 
@@ -17,8 +9,8 @@ from typing import ClassVar, Literal
 
 from thinwire.compress.rounding import MeanForm
 from thinwire.errors import InputError, check_choices
-from thinwire.methods._stream import Stream
 from thinwire.methods.base import Method, Paper, Traits, repr_without_defaults
+from thinwire.methods.continuous._stream import Stream
 from thinwire.methods.rounds import check_lr_scale
 from thinwire.methods.streaming import StreamingDiLoCo
 from thinwire.worker import Batch, Worker
@@ -111,6 +103,11 @@ class Continuous(Method):
 
     @property
     def steps_together(self) -> bool:
+        """See `Method`."""
+        return True
+
+    @property
+    def in_background(self) -> bool:
         """See `Method`."""
         return True
 

@@ -36,14 +36,22 @@ from thinwire._base.observing import explain, tell
 from thinwire._base.scattered import Scattered
 from thinwire._base.thin_rounds import AVERAGE_BITS, COMPILED_FROM
 from thinwire.errors import DeadlineError, NonFiniteError, ThinwireError
-from thinwire.methods._coded_changes import prepare_changes
-from thinwire.methods._common_model import CommonModel, Offer, has_room, parts_of
-from thinwire.methods._edits import Edit, EditWatch
-from thinwire.methods._gap import Backward, Gap, Script, Wait
-from thinwire.methods._jumps import Jump, KeptZeros
-from thinwire.methods._rest import Rest
-from thinwire.methods._round_tasks import Rounds, Settled, Status, numbers_in, numbers_packet
-from thinwire.methods._steering import Limits, Reading, RoundForm, Steering
+from thinwire.methods.base import Method
+from thinwire.methods.continuous._coded_changes import prepare_changes
+from thinwire.methods.continuous._common_model import CommonModel, Offer, has_room, parts_of
+from thinwire.methods.continuous._edits import Edit, EditWatch
+from thinwire.methods.continuous._gap import Gap, Wait
+from thinwire.methods.continuous._jumps import Jump, KeptZeros
+from thinwire.methods.continuous._rest import Rest
+from thinwire.methods.continuous._round_tasks import (
+    Rounds,
+    Settled,
+    Status,
+    numbers_in,
+    numbers_packet,
+)
+from thinwire.methods.continuous._steering import Limits, Reading, RoundForm, Steering
+from thinwire.methods.continuous.interface import KEY, Backward, Script
 from thinwire.methods.meetings import HasPlace
 from thinwire.units import format_time
 from thinwire.wire._survivors import among_survivors
@@ -51,9 +59,6 @@ from thinwire.wire.base import Comm
 from thinwire.wire.hosts import ranks_by_host
 from thinwire.wire.staging import HostCopy
 from thinwire.worker import Worker
-
-_KEY = "stream"
-"""The name of the stream in `Worker.under_way`."""
 
 _LONGEST_HOLD = 0.05
 """Seconds. A longer collective waits for another rank, which may be waiting for an average."""
@@ -94,71 +99,6 @@ class Settings(Limits, Protocol):
     def lr_scale(self) -> float: ...
     @property
     def follows_speed(self) -> bool: ...
-
-
-def follows_settings(w: Worker, method: object) -> bool:
-    """Give a script's stream other settings, and return whether it could take them. A restart would
-    wait for the rounds under way, and forget what they have measured. All ranks call."""
-    stream = w.under_way.get(_KEY)
-    if not (isinstance(stream, Stream) and isinstance(method, Settings)):
-        return False
-    if stream._rounds.has_ended or method.fragments != stream._method.fragments:
-        return False
-    stream._method = stream._steering.settings = method
-    stream._is_by_speed = method.follows_speed
-    stream._publish()
-    return True
-
-
-def note_last_save(w: Worker) -> None:
-    """The script has saved the mean after its last step, and the ranks will end with that."""
-    if isinstance(stream := w.under_way.get(_KEY), Stream):
-        stream._is_saved = True
-
-
-def has_caught_up(w: Worker) -> bool:
-    """Whether the common model may stand for this worker's weights; see `_rest.py`."""
-    stream = w.under_way.get(_KEY)
-    return isinstance(stream, Stream) and stream._has_caught_up()
-
-
-def averaged_step(w: Worker, rank: int) -> float:
-    """The global step up to which another rank's updates are in the common model, roughly."""
-    stream = w.under_way.get(_KEY)
-    return w.steps if stream is None else stream._rounds.steps.get(rank, stream._first_step)
-
-
-def last_jump(w: Worker) -> tuple[float, bool]:
-    """The global step of the last jump that this worker's weights have made, or 0, and whether they
-    have got the ranks' agreement on it."""
-    stream = w.under_way.get(_KEY)
-    if not isinstance(stream, Stream):
-        return 0.0, True
-    return (stream._merged.step, True) if stream._jump is None else (stream._jump.step, False)
-
-
-def common_model_of(w: Worker) -> Callable[[Comm], torch.Tensor | None] | None:
-    """What gets a copy of the common model later; see `Rounds.copy_common_model`."""
-    stream = w.under_way.get(_KEY)
-    if not isinstance(stream, Stream):
-        return None
-    rounds, theta_P = stream._rounds, stream._model.on_host(w.comm)
-    return functools.partial(rounds.copy_common_model, stream._number, theta_P, rounds.settled)
-
-
-@contextlib.contextmanager
-def giving_way(workers: Sequence[Worker]) -> Iterator[None]:
-    """Within, the script is in a collective of its own, whose messages would queue behind the
-    rounds. So the streams of this rank's workers send nothing further."""
-    streams = [w.under_way[_KEY] for w in workers if _KEY in w.under_way]
-    for stream in streams:
-        stream._rounds.held_until = stream._w.comm.now() + _LONGEST_HOLD
-        stream._paced_until = stream._steps + _PACED_STEPS
-    try:
-        yield
-    finally:
-        for stream in streams:
-            stream._rounds.held_until = 0.0
 
 
 class Stream:
@@ -316,9 +256,6 @@ class Stream:
             )
         )
 
-    def _has_caught_up(self) -> bool:
-        return self._jump is None and self._rest.is_negligible(self._w.params, self._theta)
-
     def _publish(self) -> None:
         self._rounds.status = Status(
             work=self._work,
@@ -349,6 +286,43 @@ class Stream:
             self._num_jumps += 1
             weights = HostCopy(w.params.clone() if w.params.is_cpu else w.params)
             self._jump = Jump(step, self._num_jumps, weights, edit is Edit.PRUNING)
+
+    # What a script's loop asks; see `Averaging`.
+
+    def follow(self, method: Method) -> bool:
+        if not isinstance(method, Settings) or self._rounds.has_ended:
+            return False
+        if method.fragments != self._method.fragments:
+            return False
+        self._method = self._steering.settings = method
+        self._is_by_speed = method.follows_speed
+        self._publish()
+        return True
+
+    def note_last_save(self) -> None:
+        self._is_saved = True
+
+    def has_caught_up(self) -> bool:
+        return self._jump is None and self._rest.is_negligible(self._w.params, self._theta)
+
+    def averaged_step(self, rank: int) -> float:
+        return self._rounds.steps.get(rank, self._first_step)
+
+    def last_jump(self) -> tuple[float, bool]:
+        return (self._merged.step, True) if self._jump is None else (self._jump.step, False)
+
+    def common_model(self) -> Callable[[Comm], torch.Tensor | None]:
+        rounds, theta_P = self._rounds, self._model.on_host(self._w.comm)
+        return functools.partial(rounds.copy_common_model, self._number, theta_P, rounds.settled)
+
+    @contextlib.contextmanager
+    def giving_way(self) -> Iterator[None]:
+        self._rounds.held_until = self._w.comm.now() + _LONGEST_HOLD
+        self._paced_until = self._steps + _PACED_STEPS
+        try:
+            yield
+        finally:
+            self._rounds.held_until = 0.0
 
     # Rounds.
 
@@ -524,7 +498,7 @@ class Stream:
             self._take_own_round()
         # Signs leave much unsent. The dense round that then follows has these steps too.
         is_needed = self._offered < self._steps and not self._has_sent_signs
-        self._has_rest = self._has_sent_signs and not self._has_caught_up()
+        self._has_rest = self._has_sent_signs and not self.has_caught_up()
         offer = self._offer(RoundForm()) if is_needed else None
         self._publish()
         rounds.begin(offer, is_last=True)
@@ -541,7 +515,7 @@ class Stream:
     def _connect(self) -> None:
         """Agree on the common model, and start the rounds. All workers call. Blocks."""
         w = self._w
-        if (last := w.under_way.get(_KEY)) is not None:
+        if (last := w.under_way.get(KEY)) is not None:
             last._rounds.wait_for_end()  # it writes the same common model
             # Each worker has merged other sums, and fragments that differ would travel in float32.
             last._model.absorb(w.comm)
@@ -563,7 +537,7 @@ class Stream:
             self._rounds.connect(w.comm, f"stream {self._number}")
         self._publish()
         self._is_connected = True
-        w.under_way[_KEY] = self
+        w.under_way[KEY] = self
 
     def _agree(self, comm: Comm, parts: Sequence[slice], serial: int) -> int:
         """Give all workers rank 0's state, and return its serial number. Blocks."""

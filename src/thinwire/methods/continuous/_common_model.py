@@ -25,7 +25,7 @@ from thinwire._base.flat import Layer, pieces
 from thinwire._base.scattered import Scattered
 from thinwire.collectives._moves import rank_in_run
 from thinwire.compress.few_bits import BLOCK
-from thinwire.methods._coded_changes import Coded, Round, code, is_finite, merge
+from thinwire.methods.continuous._coded_changes import Coded, Round, code, is_finite, merge
 from thinwire.methods.outer import outside
 from thinwire.wire.base import Comm
 from thinwire.wire.staging import HostCopy, copied_to, on_accelerator

@@ -16,11 +16,11 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Collection
-from typing import NamedTuple, Protocol, runtime_checkable
+from typing import NamedTuple
 
 import torch
 
-from thinwire._base.scattered import Scattered
+from thinwire.methods.continuous.interface import Backward
 from thinwire.wire.staging import HostCopy
 
 _LIMIT = 0.02
@@ -59,37 +59,6 @@ may be near zero by chance or, with a constant term, have any size."""
 
 _LARGEST_CHANGE = 3.0
 """A change of the loss counts as at most so many times the usual one."""
-
-
-class Backward(NamedTuple):
-    """What belongs to a step's gradient. Tensors may be on a GPU.
-
-    Attributes:
-        loss: the sum of the backward passes' losses, or NaN if it is unknown.
-        rate: the learning rate.
-        shrinkage: their gradient over the one that is left after the step, as by clipping.
-    """
-
-    loss: torch.Tensor | float = math.nan
-    rate: torch.Tensor | float = 0.0
-    shrinkage: torch.Tensor | float = 1.0
-
-
-@runtime_checkable
-class Script(Protocol):
-    """The body of a script's loop."""
-
-    def scattered_gradient(self) -> Scattered:
-        """The gradient of the step that the optimizer has just taken."""
-        ...
-
-    def take_backward(self) -> Backward:
-        """What belongs to the gradient of the step that the optimizer has just taken."""
-        ...
-
-    def say(self, text: str) -> None:
-        """Print a line on each host. All ranks call."""
-        ...
 
 
 class GapReport(NamedTuple):

@@ -19,7 +19,7 @@ from thinwire._base.thin_rounds import (
     thrifty_bits,
     waiting_bits,
 )
-from thinwire.methods._transfers import Transfer
+from thinwire.methods.continuous._transfers import Transfer
 
 _REMEMBERED = 5
 """Measurements. Of the steps their median counts, and of the rounds the second longest, so that an
