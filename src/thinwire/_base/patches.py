@@ -76,6 +76,14 @@ _OWN_RANKS = "to run the workers that a program starts as the run's ranks"
 _ONE_MACHINE = "to notice a program for one machine, and to show it one"
 _GPU_NUMBERS = "to give a rank its own GPU under the number of its rank"
 _ELSEWHERE = "to reach a training in another process"
+_CAPTURES = "to leave a graph's weights in place, and to keep off the GPU during its capture"
+
+GRAPHS = (
+    "torch.cuda.graphs.CUDAGraph",
+    "torch.xpu.graphs.XPUGraph",
+    "torch.accelerator.graphs.Graph",
+)
+"""The classes that capture kernels and replay them. An older torch lacks some."""
 
 COLLECTIVES = (
     "all_gather all_gather_into_tensor all_gather_object all_gather_single all_reduce all_to_all "
@@ -133,6 +141,7 @@ register(
     Row(_C10D, "_new_process_group_helper", "to keep the name that get_backend() returns", "warn"),
     Row("torch._C", "_cuda_synchronize _accelerator_synchronizeDevice", _QUEUED, "skip"),
     Row("torch.xpu", "synchronize", _QUEUED, "skip"),
+    *(Row(kind, "capture_begin capture_end", _CAPTURES, "warn") for kind in GRAPHS),
     Row(
         "torch.distributed.Reducer",
         "_set_forward_pass_work_handle",

@@ -4,6 +4,8 @@ A copy is queued on the stream of the thread that asks for it, behind what that 
 before, and the caller goes on. It goes to pinned memory, which torch keeps for the next copy. Who
 reads it waits for it first, on any thread; nothing else needs to know of streams, as long as the
 thread that computes with a tensor is also the one that asks for its copy, and writes to it.
+
+Each call here keeps out of another thread's capture of a CUDA graph; see `_base/captures.py`.
 """
 
 from __future__ import annotations
@@ -16,6 +18,8 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 import torch
+
+from thinwire._base.captures import outside_captures
 
 _SMALL, _LARGE, _TOTAL = 1 << 20, 64 << 20, 512 << 20
 """Bytes. torch rounds pinned blocks up to a power of two and never frees them, so none is larger
@@ -41,10 +45,12 @@ class _Event:
         self._event.record(torch.accelerator.current_stream(device))
 
     def query(self) -> bool:
-        return self._event.query()
+        with outside_captures(wait=False) as is_free:
+            return is_free and self._event.query()
 
     def synchronize(self) -> None:
-        self._event.synchronize()
+        with outside_captures():
+            self._event.synchronize()
 
     def __del__(self) -> None:
         # torch destroys an event on its GPU, and then returns to the thread's. In a thread that has
@@ -86,7 +92,8 @@ def _buffer(shape: Sequence[int], dtype: torch.dtype, may_pin: bool) -> torch.Te
     fits = size <= _SMALL or size <= min(_LARGE, _TOTAL - sum(_pinned.copy().values()))
     pinned = fits and may_pin
     try:
-        buffer = torch.empty(shape, dtype=dtype, device="cpu", pin_memory=pinned)
+        with outside_captures():
+            buffer = torch.empty(shape, dtype=dtype, device="cpu", pin_memory=pinned)
     except RuntimeError:  # the system lets no more be pinned
         return torch.empty(shape, dtype=dtype, device="cpu")
     if pinned and size > _SMALL:
@@ -107,14 +114,20 @@ class HostCopy:
 
     def __init__(self, *tensors: torch.Tensor, into: Sequence[torch.Tensor] = ()):
         device = next((x.device for x in tensors if on_accelerator(x)), None)
+        self._copies = tensors
+        self._event = None
+        if device is None:
+            return
         # No second thread may ask Apple's GPU whether a copy has arrived. It shares main memory.
-        queued = device is not None and not any(x.is_mps for x in tensors)
+        queued = not any(x.is_mps for x in tensors)
         buffers = into or [host_buffer(x) if on_accelerator(x) else x for x in tensors]
-        self._copies = tuple(
-            buffer.copy_(x.detach(), non_blocking=queued) if on_accelerator(x) else x
-            for x, buffer in zip(tensors, buffers, strict=True)
-        )
-        self._event = _Event(device) if queued and device is not None else None
+        with outside_captures():
+            self._copies = tuple(
+                buffer.copy_(x.detach(), non_blocking=queued) if on_accelerator(x) else x
+                for x, buffer in zip(tensors, buffers, strict=True)
+            )
+            if queued:
+                self._event = _Event(device)
 
     def has_arrived(self) -> bool:
         """Whether `wait` would return at once."""
@@ -157,11 +170,12 @@ def to_device(x: torch.Tensor, device: torch.device) -> torch.Tensor:
     """As `x.to(device)`. A copy from pinned memory doesn't wait, so the host may not write `x`."""
     if x.device == device:
         return x
-    if not x.is_cpu or device.type in ("cpu", "mps") or not x.is_pinned():
-        return x.to(device)
-    copy = x.to(device, non_blocking=True)
-    if id(x.untyped_storage()) in _pinned:
-        _sources[_Event(device)] = x
+    with outside_captures():
+        if not x.is_cpu or device.type in ("cpu", "mps") or not x.is_pinned():
+            return x.to(device)
+        copy = x.to(device, non_blocking=True)
+        if id(x.untyped_storage()) in _pinned:
+            _sources[_Event(device)] = x
     return copy
 
 

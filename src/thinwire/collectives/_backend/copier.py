@@ -10,6 +10,7 @@ from queue import SimpleQueue
 
 import torch
 
+from thinwire._base.captures import outside_captures
 from thinwire.wire.sockets import SocketComm
 
 
@@ -30,9 +31,10 @@ class Copier:
 
         def job() -> None:
             try:
-                stream = self._stream(device)
-                copies.pop()()
-                stream.synchronize()
+                with outside_captures():
+                    stream = self._stream(device)
+                    copies.pop()()
+                    stream.synchronize()
                 outcome.set_result(None)
             except Exception as error:
                 outcome.set_exception(error)

@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 import torch
 
+from thinwire._base.captures import outside_captures
 from thinwire._base.devices import spare_memory
 from thinwire._base.flat import Layer, pieces
 from thinwire._base.scattered import Scattered
@@ -254,7 +255,7 @@ class CommonModel:
 
     def receive(self, comm: Comm, terms: Sequence[Round], own: Offer | None) -> None:
         """Take a round's sum. All ranks do so in one order, so that θ has the same bits."""
-        with self._lock:
+        with outside_captures(), self._lock:
             if own is not None:
                 self._arrived = min(self._arrived + own.worth, own.step)
             self._newest_own = own
@@ -273,7 +274,7 @@ class CommonModel:
                 With None, it gets the common model at its next merge.
         """
         theta_P = self.theta_P
-        with self._lock:
+        with outside_captures(), self._lock:
             self._correction_P = torch.empty_like(theta_P)
             for part in self.parts:
                 values = weights_P[part].to(theta_P.dtype, copy=True)
@@ -292,7 +293,7 @@ class CommonModel:
 
     def absorb(self, comm: Comm) -> None:
         """Add the sums that have arrived to θ, and keep them for the worker's next merge."""
-        with self._lock:
+        with outside_captures(), self._lock:
             self._absorb(comm)
 
     def _absorb(self, comm: Comm) -> None:

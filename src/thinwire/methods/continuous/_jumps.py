@@ -18,6 +18,7 @@ from typing import NamedTuple
 import torch
 
 from thinwire import collectives
+from thinwire._base.captures import outside_captures
 from thinwire.collectives._moves import rank_in_run
 from thinwire.wire._survivors import among_survivors
 from thinwire.wire.base import Comm
@@ -112,7 +113,9 @@ def agree_on_jump(
     own_P = None if jump is None else jump.weights.wait(comm)[0]
     numel = len(theta_P)
     stride = numel // _SAMPLES | 1
-    theta_sample = HostCopy(theta_P[::stride].clone()).wait(comm)[0]
+    with outside_captures():
+        sample_copy = HostCopy(theta_P[::stride].clone())
+    theta_sample = sample_copy.wait(comm)[0]
 
     def agree_among(living: Comm) -> Agreement | None:
         own_report = (0.0, False) if jump is None else (jump.step, jump.is_pruning)
