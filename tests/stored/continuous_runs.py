@@ -1,13 +1,17 @@
-"""Stores the checkpoints of scripts under `continuous`, also with signs and after a lost joiner.
+"""Stores the checkpoints of scripts under `continuous`, in each of the states of `ENDS`.
 
-test_continuous_runs.py resumes them with today's version. With the Python of the version that is to
-be kept, here af6bbbb6:
+test_continuous_runs.py resumes them with today's version. From the root of the version that is to
+be kept, here 8e23c637, with the cases to store, or else all:
 
-    export PYTHONPATH=.../tests/helpers:.../tests/stored
-    python .../tests/stored/continuous_runs.py .../tests/stored/af6bbbb6
+    export PYTHONPATH=$PWD/src:.../tests/helpers:.../tests/stored
+    python .../tests/stored/continuous_runs.py .../tests/stored/8e23c637 "ddp signs" ...
+
+The writing of signs and waits patches private names of that version.
 """
 
+import functools
 import json
+import re
 import shutil
 import sys
 import tempfile
@@ -17,8 +21,9 @@ from typing import Any
 
 from pcs import Pc
 
-ENDS = ("all", "lost", "signs")
-"""A checkpoint has the states of all ranks, is from after the joiner's death, or follows signs."""
+ENDS = ("all", "lost", "signs", "waits")
+"""A checkpoint has the states of all ranks, is from after the joiner's death, or follows signs. The
+last follows signs too, and lies within a wait that goes on for 12 steps."""
 
 CASES = [f"{script} {end}" for script in ("ddp", "accelerate", "trainer") for end in ENDS]
 
@@ -35,10 +40,15 @@ rank, resumes = int(os.environ["RANK"]), stage == "resume"
 X = torch.rand({EPOCH} * 8, 6, generator=torch.Generator().manual_seed(0))
 ROWS = [dict(index=index, labels=x.sum().sin()) for index, x in enumerate(X)]
 notes = dict(samples=[])
-writes_signs = (end, stage) == ("signs", "begin")
+writes_signs = end in ("signs", "waits") and not resumes
 if writes_signs:  # only the writing knows how to get signs on a fast link
     from thinwire.methods import _steering
     _steering.choose_form = lambda **_: _steering.RoundForm(bits=0.34, density=0.05)
+if end == "waits" and not resumes:
+    from thinwire.methods import _gap
+    def judge(gap, reports):
+        gap._state[:] = _gap.Wait(is_on=True, steps_left=12, length=32, rate=0.003)
+    _gap.Gap.judge = judge
 
 def weights():
     return [x.item() for param in net.parameters() for x in (param.sum(), param.norm())]
@@ -123,7 +133,12 @@ def run_case(name: str, resume: bool, first: Pc, joiner: Pc) -> list[dict[str, A
     if not resume:
         shutil.copytree(first.folder / "saved", name)
         return []
-    return [json.loads((first.folder / f"notes{rank}.json").read_text()) for rank in range(2)]
+    ranks = [json.loads((first.folder / f"notes{rank}.json").read_text()) for rank in range(2)]
+    if name.endswith("waits"):
+        ranks[0]["waits_from"] = re.findall(r"from step (\d+) on, each step waits", first.output)[
+            :1
+        ]
+    return ranks
 
 
 def continuous_runs(resume: bool, names: Sequence[str] = CASES) -> dict[str, Any]:
@@ -143,5 +158,6 @@ def continuous_runs(resume: bool, names: Sequence[str] = CASES) -> dict[str, Any
 if __name__ == "__main__":
     import folders
 
-    folders.TRAININGS = (continuous_runs,)
+    chosen = functools.partial(continuous_runs, names=sys.argv[2:] or CASES)
+    folders.TRAININGS = (functools.update_wrapper(chosen, continuous_runs),)
     folders.main(Path(sys.argv[1]).resolve())

@@ -998,9 +998,37 @@ def skin_hidden_heads(resume: bool):
         return [answer["probabilities"]["nevus"] for answer in answers]
 
 
+# Outputs.
+
+
+def outputs(resume: bool):
+    """Files with their hidden note. The exit codes of commands that would replace them."""
+
+    def run(words: str) -> int:
+        with started(words) as command:
+            return command.wait(400)
+
+    def measure(file: str, command: str = "true") -> int:
+        return run(f"energy measure --json {file} {command}")
+
+    if not resume:
+        assert run("model resnet18 --toml model.toml") == 0
+        for file in ("same.json", "other.json", "edited.json"):
+            measure(file)
+            assert Path(file).exists()
+        Path("edited.json").write_text("{}")
+        return None
+    return {
+        "model replaced": run("model resnet18 --toml model.toml") == 0,
+        "same job refused": measure("same.json") == 2,
+        "other job refused": measure("other.json", "echo") == 2,
+        "edited refused": measure("edited.json") == 2,
+    }
+
+
 TRAININGS = (
     *(frameworks, streaming_keep, split, served_loop, served_trainer, auto, joiner_folder),
-    own_copy,
+    *(own_copy, outputs),
     *(fed_simulation, findings, fed_deployed, fed_private, ledger, ledger_by_image),
     *(skin, skin_models, skin_hidden_heads, pairing, manifest, both_rules, ranked_classes),
 )

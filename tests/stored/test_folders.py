@@ -116,7 +116,16 @@ def test_a_checkpoint_of_auto_resumes_with_its_choice(resumed):
 
 
 @pytest.mark.distributed
-@pytest.mark.parametrize("version", ["ddbe0dc0", "f74c9f73"])
+def test_a_checkpoint_of_auto_resumes_with_continuous(resumed):
+    now, then = resumed(folders.auto, "8e23c637")
+    assert (now["start"], now["method"]) == (then["start"], then["method"])
+    # What a round carries is no stored data, and may change. Without the checkpoint's 21 of the
+    # 96 steps, the weights would be a fifth smaller.
+    assert now["weights"] == pytest.approx(then["weights"], rel=0.1)
+
+
+@pytest.mark.distributed
+@pytest.mark.parametrize("version", ["ddbe0dc0", "f74c9f73", "8e23c637"])
 def test_a_joiners_folder_is_used_again_with_its_files_and_its_checkpoint(resumed, version):
     now, then = resumed(folders.joiner_folder, version)
     assert now.pop("kept") >= then.pop("kept") == 3
@@ -127,6 +136,13 @@ def test_a_joiners_folder_is_used_again_with_its_files_and_its_checkpoint(resume
 def test_a_joiners_own_copy_of_a_secret_file_is_still_read_and_stays(resumed):
     now, then = resumed(folders.own_copy, "f74c9f73")
     assert now == then == {"read": "the joiner's own", "left": "the joiner's own"}
+
+
+@pytest.mark.distributed
+def test_a_note_of_outputs_lets_the_same_job_replace_its_file_and_no_other(resumed):
+    now, then = resumed(folders.outputs, "8e23c637")
+    assert now == then
+    assert list(now.values()) == [True, False, True, True]
 
 
 def test_a_ledger_knows_its_images_and_patients_again(resumed):

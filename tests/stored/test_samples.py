@@ -21,7 +21,7 @@ from thinwire.run.settings import read_settings
 from thinwire.wire.keys import new_keys, read_keys
 
 RELEASES = ["9a843c7", "2bff574", "7f12194", "ddbe0dc0", "27dd766c", "f74c9f73", "e0d119f4",
-            "f455c40e", "3a3648e3", "af6bbbb6"]  # fmt: skip
+            "f455c40e", "3a3648e3", "af6bbbb6", "8e23c637"]  # fmt: skip
 
 RUNNING_STATISTICS = slice(28, 36)
 """Batch norm's mean and variance among the weights of `samples.loop`."""
