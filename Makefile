@@ -42,7 +42,7 @@ OTHER_VENV ?= build/$(if $(VERSIONS),versions,oldest)
 MAKE_OTHER_VENV = test -x $(OTHER_VENV)/bin/uv || { $(PYTHON) -m venv $(OTHER_VENV) && $(OTHER_VENV)/bin/python -m pip install -c requirements-dev.txt uv; }
 UV_PIP = $(OTHER_VENV)/bin/uv pip install --python $(OTHER_VENV)/bin/python
 # The last release. A program that follows its pages must keep working.
-DOCS_OF ?= af6bbbb6
+DOCS_OF ?= 8e23c637
 # The tutorials are the README's three jobs.
 VERSION_TESTS ?= tests/test_docs.py tests/share tests/split tests/integrations tests/run/test_unedited.py \
 	-k "not test_docs or (commands_of_a_page and tutorials)"
