@@ -91,6 +91,7 @@ def test_a_command_that_fails_ends_the_sweep_and_restores(thinwire, nvml):
         (("sweep", "--objective", "enrgy", "x"), 2, "did you mean 'energy'"),
         (("sweep", "--what", "volts", "x"), 2, "'volts' can't be set: valid: clock, power"),
         (("sweep", "--csv", "no/where.csv", "x"), 2, "folder that exists"),
+        (("sweep", "--what", "power", "--unlock", "x"), 2, "--unlock has no effect"),
         (("choose", "none.csv"), 2, "none.csv: cannot be read"),
         (("measure", "no-such-command"), 1, "cannot be started"),
         (("slack", "--work", "abacus"), 2, "no such measurement; there are: A40,"),
@@ -105,8 +106,40 @@ def test_bad_input_is_named_and_nothing_is_set(thinwire, nvml, arguments, code, 
     assert nvml.read()[0]["calls"] == []
 
 
+@pytest.mark.slow
+def test_a_locked_clock_is_swept_only_with_unlock(thinwire, nvml):
+    nvml.write(locked=[1140, 1140])
+    words = ("--apply", "--settings", "2", sys.executable, "-c", SPEND)
+    code, _, err = thinwire("sweep", *words)
+    assert (code, nvml.read()[0]["calls"]) == (3, [])
+    assert "seems to be locked at 1140 MHz" in err
+    assert thinwire("sweep", "--unlock", *words)[0] == 0
+    assert nvml.read()[0]["locked"] is None
+
+
+@pytest.mark.slow
+def test_the_command_that_holds_a_limit_sets_only_the_swept_gpus(thinwire, nvml, monkeypatch):
+    nvml.write_all([nvml.CARD, nvml.CARD | {"uuid": "GPU-1", "limit_mw": 100_000}])
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
+    work = SPEND.replace("100_000", "pynvml.read()[0]['limit_mw']")
+    words = ("--what", "power", "--settings", "2", sys.executable, "-c", work)
+    code, out, _ = thinwire("sweep", "--apply", *words)
+    assert code == 0
+    assert out.endswith(" -i GPU-0\n")
+    assert nvml.read()[1]["calls"] == []
+
+
+def test_a_forbidden_gpu_is_named_and_the_other_is_measured(thinwire, nvml):
+    forbidden = {"uuid": "GPU-1", "fails": {"nvmlDeviceGetHandleByIndex": 4}}
+    nvml.write_all([nvml.CARD, nvml.CARD | forbidden])
+    code, _, err = thinwire("measure", sys.executable, "-c", SPEND)
+    assert code == 0
+    assert "100 J in" in err
+    assert "gpu1: nvmlDeviceGetHandleByIndex: Insufficient Permissions" in err
+
+
 def test_a_card_that_may_not_be_set_is_exit_code_3(thinwire, nvml):
-    nvml.write(fails={"nvmlDeviceResetGpuLockedClocks": nvml.NVML_ERROR_NO_PERMISSION})
+    nvml.write(fails={"nvmlDeviceSetGpuLockedClocks": nvml.NVML_ERROR_NO_PERMISSION})
     code, _, err = thinwire("sweep", "--apply", "x")
     assert code == 3
     assert "takes root" in err

@@ -21,3 +21,9 @@ def test_a_driver_without_the_package_is_not_readable(monkeypatch, tmp_path):
     readable, detail = state(monkeypatch, tmp_path)
     assert not readable
     assert "pip install nvidia-ml-py" in detail
+
+
+def test_a_lost_gpu_is_named_beside_the_readable_one(nvml, monkeypatch, tmp_path):
+    lost = {"uuid": "GPU-1", "fails": {"nvmlDeviceGetUUID": nvml.NVML_ERROR_GPU_IS_LOST}}
+    nvml.write_all([nvml.CARD, nvml.CARD | lost])
+    assert state(monkeypatch, tmp_path) == (True, "1 device; gpu1: nvmlDeviceGetUUID: Failed")

@@ -259,6 +259,27 @@ def test_only_visible_gpus_are_measured(nvml):
     assert "'3' names no GPU; there are: GPU-0" in nvml_sources("3")[1][0]
 
 
+@pytest.mark.parametrize("code", [4, 15], ids=["forbidden", "lost"])
+@pytest.mark.parametrize("call", ["HandleByIndex", "UUID", "Name", "TotalEnergyConsumption"])
+def test_a_gpu_that_fails_neither_hides_nor_renumbers_the_others(nvml, call, code):
+    nvml.write_all([nvml.CARD | {"uuid": f"GPU-{index}"} for index in range(3)])
+    nvml.write(1, fails={f"nvmlDeviceGet{call}": code})
+    for visible in (None, "0,1,2", "GPU-0,GPU-1,GPU-2"):
+        sources, [reason] = nvml_sources(visible)
+        names = {source.identity: source.name for source in sources}
+        assert names == {"GPU-0": "gpu0 Fake V100", "GPU-2": "gpu2 Fake V100"}
+        assert reason.startswith("gpu1")
+    for visible in ("2", "GPU-2"):
+        sources, reasons = nvml_sources(visible)
+        assert ([source.identity for source in sources], reasons) == (["GPU-2"], [])
+
+
+def test_an_instance_that_cannot_be_opened_does_not_hide_a_gpu(nvml):
+    sources, [reason] = nvml_sources("MIG-7,GPU-0")
+    assert [source.name for source in sources] == ["gpu1 Fake V100"]
+    assert reason.startswith("gpu0: ")
+
+
 def test_a_number_that_means_two_gpus_is_refused(nvml, monkeypatch):
     """CUDA counts the fastest first, the driver by slot."""
     first = nvml.read()[0]

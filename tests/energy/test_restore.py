@@ -50,8 +50,8 @@ def test_an_exception_leaves_the_card_as_it_was(nvml, file, what):
     nvml.write(limit_mw=200_000)
     before = nvml.read()[0]
     controls = controls_of(what)
-    with pytest.raises(ZeroDivisionError), restored(controls, file):  # noqa: PT012
-        controls[0].set(150)
+    with pytest.raises(ZeroDivisionError), restored(controls, file) as set_all:  # noqa: PT012
+        set_all(150)
         assert nvml.read()[0] != before
         raise ZeroDivisionError
     assert {**nvml.read()[0], "calls": []} == before
@@ -59,10 +59,10 @@ def test_an_exception_leaves_the_card_as_it_was(nvml, file, what):
 
 
 def test_without_the_privilege_nothing_is_set(nvml, file):
-    nvml.write(fails={"nvmlDeviceResetGpuLockedClocks": nvml.NVML_ERROR_NO_PERMISSION})
+    nvml.write(fails={"nvmlDeviceSetGpuLockedClocks": nvml.NVML_ERROR_NO_PERMISSION})
     controls = controls_of("clock")
-    with pytest.raises(ControlError, match="takes root"), restored(controls, file):
-        raise AssertionError("the block must not begin")
+    with pytest.raises(ControlError, match="takes root"), restored(controls, file) as set_all:
+        set_all(952)
     assert nvml.read()[0]["calls"] == []
     assert restore_leftovers(file) == 0
 

@@ -175,7 +175,7 @@ def test_a_gpu_that_others_use_is_left_alone(nvml, tmp_path):
 
 @pytest.mark.slow
 def test_a_card_that_runs_slower_than_asked_is_named(nvml, tmp_path):
-    nvml.write(throttled=1200)
+    nvml.write(throttled=1200, throttle_bits=0x4)
     looks = threading.Event()
     controls = controls_of("clock")
 

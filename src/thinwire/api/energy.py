@@ -78,7 +78,10 @@ def sweep(
     found = sweeps.sweep(controls, work, meter, request, state_file(), say)
     if csv is not None:
         write_output("--csv", csv, job, found.curve.to_csv())
-    return found, controls[0].command.format(found.best.setting)
+    hold = controls[0].command.format(found.best.setting)
+    if what != "cpu" and _visible_gpus() is not None:  # or it would also set the GPUs of others
+        hold += " -i " + ",".join(control.device.uuid for control in controls)
+    return found, hold
 
 
 def _visible_gpus() -> str | None:

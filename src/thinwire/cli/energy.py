@@ -145,6 +145,13 @@ def sweep(
     shared: Annotated[
         bool, typer.Option("--shared", help="Sweep even if other processes use the GPU.")
     ] = False,
+    unlock: Annotated[
+        bool,
+        typer.Option(
+            "--unlock",
+            help="Sweep even if a GPU's clock seems to be locked, and leave it unlocked.",
+        ),
+    ] = False,
     csv: Annotated[
         Path | None,
         typer.Option(
@@ -160,7 +167,7 @@ def sweep(
 
     Without --apply nothing is changed. The clocks are restored afterwards, also after an error,
     Ctrl-C or a kill. Setting clocks needs root, or SYS_ADMIN in a container. The sweep sets the
-    GPUs in CUDA_VISIBLE_DEVICES, or else all GPUs.
+    GPUs in CUDA_VISIBLE_DEVICES, or else all GPUs. It never goes above a present limit.
 
     With --max-latency, the command writes the seconds of each request, one a line, to the file
     that the environment variable THINWIRE_LATENCY_FILE names.
@@ -173,6 +180,8 @@ def sweep(
     from thinwire.energy.control import PRIVILEGE
     from thinwire.energy.sweep import LATENCY_FILE, Request
 
+    if unlock and what != "clock":
+        raise InputError(f"--unlock has no effect with --what {what}: it is for --what clock")
     request = Request(
         name=Path(command[0]).name,
         settings=settings,
@@ -180,6 +189,7 @@ def sweep(
         max_slowdown=_part(max_slowdown),
         host_power=parse_power(host_power),
         shared=shared,
+        unlock=unlock,
         max_latency=_latency(max_latency),
     )
     if not apply:

@@ -7,15 +7,19 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from importlib import import_module
 from itertools import takewhile
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple
 
 from thinwire.energy.meter import Unmeasurable
 
-_Card: TypeAlias = tuple[Any, str, str]
-"""Handle, UUID and model."""
+
+class _Card(NamedTuple):
+    handle: Any
+    uuid: str
+    model: str
 
 
 class NVMLFailure(Unmeasurable):
@@ -63,8 +67,11 @@ class Library:
                 unsupported=error.value in missing,
             ) from None
 
-    def devices(self, visible: str | None = None) -> list[Device]:
-        """The GPUs that a process sees.
+    def devices(self, visible: str | None = None) -> tuple[list[Device], list[str]]:
+        """The GPUs that a process sees, and why others of them can't be opened.
+
+        The driver also counts a GPU that is lost or forbidden. Such a GPU keeps its number, so the
+        others have the names that they would have beside a working one.
 
         Args:
             visible: its CUDA_VISIBLE_DEVICES; None: all.
@@ -73,29 +80,40 @@ class Library:
             NVMLFailure: one isn't there, or it isn't certain which is meant.
         """
         count = self.call("nvmlDeviceGetCount")
-        cards = [self._card(self.call("nvmlDeviceGetHandleByIndex", i)) for i in range(count)]
+        cards = [self._open("nvmlDeviceGetHandleByIndex", index) for index in range(count)]
         if visible is not None:
             words = [word.strip() for word in visible.split(",")]
             valid = takewhile(lambda word: word and word != "-1", words)  # as CUDA reads it
             cards = [self._named(word, cards) for word in valid]
         # Two instances of one card are one card.
-        found = {uuid: (handle, name) for handle, uuid, name in cards}
-        return [
-            Device(self, handle, uuid, f"gpu{index} {name}")
-            for index, (uuid, (handle, name)) in enumerate(found.items())
-        ]
+        distinct = {card.uuid if isinstance(card, _Card) else card: card for card in cards}
+        devices, reasons = [], []
+        for index, card in enumerate(distinct.values()):
+            if isinstance(card, _Card):
+                devices.append(Device(self, card.handle, card.uuid, f"gpu{index} {card.model}"))
+            else:
+                reasons.append(f"gpu{index}: {card}")
+        return devices, reasons
 
-    def _card(self, handle: Any) -> _Card:
-        uuid = _text(self.call("nvmlDeviceGetUUID", handle))
-        return handle, uuid, _text(self.call("nvmlDeviceGetName", handle))
+    def _open(self, function: str, argument: Any) -> _Card | NVMLFailure:
+        """The card whose handle this function of the library gives."""
+        try:
+            handle = self.call(function, argument)
+            uuid = _text(self.call("nvmlDeviceGetUUID", handle))
+            return _Card(handle, uuid, _text(self.call("nvmlDeviceGetName", handle)))
+        except NVMLFailure as error:
+            return error
 
-    def _named(self, word: str, cards: Sequence[_Card]) -> _Card:
+    def _named(self, word: str, cards: Sequence[_Card | NVMLFailure]) -> _Card | NVMLFailure:
+        opened = [card for card in cards if isinstance(card, _Card)]
         if word.startswith("MIG-"):
-            instance = self.call("nvmlDeviceGetHandleByUUID", word)
-            card = self.call("nvmlDeviceGetDeviceHandleFromMigDeviceHandle", instance)
-            return self._card(card)
+            try:
+                instance = self.call("nvmlDeviceGetHandleByUUID", word)
+            except NVMLFailure as error:
+                return error
+            return self._open("nvmlDeviceGetDeviceHandleFromMigDeviceHandle", instance)
         if word.isdigit():
-            models = {name: None for _, _, name in cards}
+            models = {card.model for card in opened}
             if len(models) > 1 and os.environ.get("CUDA_DEVICE_ORDER") != "PCI_BUS_ID":
                 raise NVMLFailure(
                     f"CUDA_VISIBLE_DEVICES: {word} may be another GPU for CUDA than for the "
@@ -104,9 +122,12 @@ class Library:
                 )
             named = list(cards[int(word) : int(word) + 1])
         else:
-            named = [card for card in cards if card[1].startswith(word)]
+            named = [card for card in opened if card.uuid.startswith(word)]
+            if not named and len(opened) < len(cards):  # their UUIDs are unknown
+                failure = next(card for card in cards if isinstance(card, NVMLFailure))
+                return NVMLFailure(f"{word} is none of the GPUs that can be opened ({failure})")
         if len(named) != 1:
-            uuids = ", ".join(uuid for _, uuid, _ in cards)
+            uuids = ", ".join(card.uuid for card in opened)
             raise NVMLFailure(f"CUDA_VISIBLE_DEVICES: {word!r} names no GPU; there are: {uuids}")
         return named[0]
 
@@ -141,6 +162,13 @@ class Device:
             return sorted(p.pid for p in self.call("nvmlDeviceGetComputeRunningProcesses"))
         except NVMLFailure:
             return ()
+
+    def clock_reasons(self) -> int:
+        """The bits of NVML's reasons for a lower clock; none where the driver doesn't say."""
+        for word in ("Event", "Throttle"):  # the call's name today, and in older drivers
+            with suppress(NVMLFailure):
+                return self.call(f"nvmlDeviceGetCurrentClocks{word}Reasons")
+        return 0
 
 
 def load_library() -> Library:

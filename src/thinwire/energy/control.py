@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, ClassVar, Protocol
 
@@ -12,6 +12,15 @@ from thinwire.energy._nvml import Device, NVMLFailure, load_library
 from thinwire.errors import InputError, ThinwireError, nearest
 
 PRIVILEGE = "setting clocks and power limits takes root, or SYS_ADMIN in a container"
+
+NEAR_MHZ = 15
+"""A locked clock may be off by so much."""
+
+_IDLE, _SET_BY_USER = 0x1, 0x2
+"""Bits of NVML's reasons for a lower clock. All other bits are causes such as heat or power."""
+
+_POWER_STEP = 5
+"""Watts between two power limits that are tried."""
 
 
 class ControlError(ThinwireError):
@@ -39,15 +48,22 @@ class Control(Protocol):
         ...
 
     def values(self) -> list[int]:
-        """What it can be set to, the highest first."""
+        """What it can be set to, the highest first. None is above a limit that is in force."""
         ...
 
     def former(self) -> Any:
         """What it is now, for `restore`, as JSON can hold it; None: the driver chooses."""
         ...
 
-    def set(self, value: int) -> None:
-        """Hold a value until `restore`, also after this process has ended."""
+    def set(self, value: int, former: Any) -> None:
+        """Hold a value until `restore`, also after this process has ended.
+
+        `former` is the result of `former` from before the first value. It isn't exceeded.
+        """
+        ...
+
+    def holds(self, value: int) -> bool:
+        """False if the device shows that something other than this value is in force."""
         ...
 
     def restore(self, former: Any) -> None:
@@ -63,8 +79,8 @@ class Control(Protocol):
 class ClockControl:
     """The clock of the cores, held at one value.
 
-    The driver doesn't tell whether someone held it before: `restore` leaves the choice to the
-    driver, as after a restart.
+    NVML has no call that reads a lock, so `restore` can only leave the choice to the driver, as
+    after a restart. `apparent_lock` infers a lock from the clock.
 
     Args:
         device: Volta or newer.
@@ -85,9 +101,28 @@ class ClockControl:
         """See `Control`."""
         return None
 
-    def set(self, value: int) -> None:
+    def set(self, value: int, former: int | None) -> None:
         """See `Control`."""
         _ask(self.device, "nvmlDeviceSetGpuLockedClocks", value, value)
+
+    def holds(self, value: int) -> bool:
+        """See `Control`. It is a guess, as `apparent_lock` is."""
+        locked = self.apparent_lock()
+        return locked is None or abs(locked - value) <= NEAR_MHZ
+
+    def apparent_lock(self) -> int | None:
+        """The present clock, if only a lock explains it.
+
+        A free GPU runs at its highest clock, idles at its lowest, or names a cause such as heat.
+        """
+        clock, reasons = self.running(), self.device.clock_reasons()
+        if clock is None or reasons & _SET_BY_USER:
+            return clock
+        values = self.values()
+        is_idle = bool(reasons & _IDLE) and clock <= values[-1]
+        if is_idle or reasons & ~_IDLE or clock >= values[0] - NEAR_MHZ:
+            return None
+        return clock
 
     def restore(self, former: int | None) -> None:
         """See `Control`."""
@@ -115,19 +150,29 @@ class PowerControl:
     command: ClassVar[str] = "nvidia-smi -pl {:g}"
 
     def values(self) -> list[int]:
-        """See `Control`; every 5 W."""
+        """See `Control`. The driver allows more than the present limit; a power supply may not."""
         least, most = _ask(self.device, "nvmlDeviceGetPowerManagementLimitConstraints")
-        return list(range(most // 1000, (least - 1) // 1000, -5))
+        most = min(most, self.former())
+        with suppress(NVMLFailure):  # a server's controller may have a lower limit of its own
+            most = min(most, self.device.call("nvmlDeviceGetEnforcedPowerLimit"))
+        top = most // 1000
+        allowed = range(top, (least - 1) // 1000, -1)
+        # Whole steps, so that GPUs with different limits have values in common.
+        return [watts for watts in allowed if watts == top or watts % _POWER_STEP == 0]
 
-    def former(self) -> int | None:
+    def former(self) -> int:
         """See `Control`; in milliwatts."""
         return _ask(self.device, "nvmlDeviceGetPowerManagementLimit")
 
-    def set(self, value: int) -> None:
+    def set(self, value: int, former: int) -> None:
         """See `Control`."""
-        _ask(self.device, "nvmlDeviceSetPowerManagementLimit", 1000 * value)
+        _ask(self.device, "nvmlDeviceSetPowerManagementLimit", min(1000 * value, former))
 
-    def restore(self, former: int | None) -> None:
+    def holds(self, value: int) -> bool:
+        """See `Control`."""
+        return abs(self.former() - 1000 * value) < 1000
+
+    def restore(self, former: int) -> None:
         """See `Control`."""
         _ask(self.device, "nvmlDeviceSetPowerManagementLimit", former)
 
@@ -159,10 +204,16 @@ class FrequencyControl:
         with _cpufreq_errors():
             return self.device.limits_khz()
 
-    def set(self, value: int) -> None:
-        """See `Control`."""
+    def set(self, value: int, former: dict[str, int]) -> None:
+        """See `Control`. A policy that has come online since `former` is left alone."""
         with _cpufreq_errors():
-            self.device.limit(self.device.nearest_khz(value))
+            nearest = self.device.nearest_khz(value)
+            names = [name for name in nearest if name in former]
+            self.device.limit({name: min(nearest[name], former[name]) for name in names})
+
+    def holds(self, value: int) -> bool:
+        """See `Control`. The kernel rounds a limit and shows it late, so it proves nothing."""
+        return True
 
     def restore(self, former: dict[str, int]) -> None:
         """See `Control`."""
@@ -192,7 +243,7 @@ CONTROLS: dict[str, Callable[[Any], Control]] = {
 
 
 def controls_of(what: str, visible: str | None = None) -> Sequence[Control]:
-    """That setting of every GPU that is seen, or of the processor.
+    """That setting of every GPU that is seen and can be opened, or of the processor.
 
     Args:
         what: a key of `CONTROLS`.
@@ -207,11 +258,11 @@ def controls_of(what: str, visible: str | None = None) -> Sequence[Control]:
     if what == FrequencyControl.what:
         return controls_of_uuid(what, str(cpufreq.CPUFREQ))
     try:
-        devices = load_library().devices(visible)
+        devices, reasons = load_library().devices(visible)
     except NVMLFailure as error:
         raise ControlError(str(error)) from None
     if not devices:
-        raise ControlError("no GPU is visible: see CUDA_VISIBLE_DEVICES")
+        raise ControlError("; ".join(reasons) or "no GPU is visible: see CUDA_VISIBLE_DEVICES")
     return [CONTROLS[what](device) for device in devices]
 
 

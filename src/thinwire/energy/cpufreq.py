@@ -36,10 +36,11 @@ class Processor:
         return [each for each in sorted(Path(self.uuid).glob("policy*")) if _online(each)]
 
     def frequencies_mhz(self) -> list[int]:
-        """What some core can be limited to, the highest first."""
+        """What some core can be limited to without raising its limit, the highest first."""
         found: list[int] = []
         for policy in self.policies():
             low, high = _range_khz(policy)
+            high = min(high, _limit_khz(policy))
             listed = policy / "scaling_available_frequencies"  # the pstate drivers have none
             steps = (
                 listed.read_text("utf-8").split()
@@ -52,7 +53,7 @@ class Processor:
 
     def limits_khz(self) -> dict[str, int]:
         """The limits in force, by policy."""
-        return {p.name: int((p / "scaling_max_freq").read_text("utf-8")) for p in self.policies()}
+        return {policy.name: _limit_khz(policy) for policy in self.policies()}
 
     def nearest_khz(self, mhz: int) -> dict[str, int]:
         """By policy, the limit nearest to a frequency: small and large cores differ in range."""
@@ -64,6 +65,10 @@ class Processor:
         for policy in self.policies():
             if policy.name in limits_khz:
                 (policy / "scaling_max_freq").write_text(f"{limits_khz[policy.name]:d}\n", "utf-8")
+
+
+def _limit_khz(policy: Path) -> int:
+    return int((policy / "scaling_max_freq").read_text("utf-8"))
 
 
 def _range_khz(policy: Path) -> tuple[int, int]:

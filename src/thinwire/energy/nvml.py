@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 
 from thinwire.energy._nvml import Device, NVMLFailure, load_library
 from thinwire.energy.tracks import Source
@@ -26,9 +25,9 @@ def nvml_sources(visible: str | None = None) -> tuple[list[Source], list[str]]:
     Args:
         visible: CUDA_VISIBLE_DEVICES of the process that is measured; None: all GPUs.
     """
-    sources, reasons = [], []
+    sources = []
     try:
-        devices = load_library().devices(visible)
+        devices, reasons = load_library().devices(visible)
     except NVMLFailure as error:
         return [], [str(error)]
     for device in devices:
@@ -106,11 +105,8 @@ def _power(device: Device) -> tuple[Callable[[], float], float, str]:
 
 
 def _throttled_by(device: Device) -> list[str]:
-    for word in ("Event", "Throttle"):  # the call's name today, and in older drivers
-        with suppress(NVMLFailure):
-            bits = device.call(f"nvmlDeviceGetCurrentClocks{word}Reasons")
-            return [cause for mask, cause in _THROTTLES.items() if bits & mask]
-    return []
+    bits = device.clock_reasons()
+    return [cause for mask, cause in _THROTTLES.items() if bits & mask]
 
 
 def _is_cut(device: Device) -> bool:

@@ -16,7 +16,7 @@ from pathlib import Path
 from thinwire._base.files import read_text
 from thinwire._base.numbers import read_number
 from thinwire._base.system.shell import command_line
-from thinwire.energy.control import Control, ControlError, FrequencyControl
+from thinwire.energy.control import NEAR_MHZ, ClockControl, Control, ControlError, FrequencyControl
 from thinwire.energy.curve import Curve, Point
 from thinwire.energy.meter import Energy, Meter, measured
 from thinwire.energy.restore import restored
@@ -28,7 +28,6 @@ LATENCY_FILE = "THINWIRE_LATENCY_FILE"
 """The environment variable that tells a command where to write its requests' latencies."""
 
 _DRIFT = 0.02
-_NEAR = 15  # MHz that a clock may be off
 _LOOK = 0.2  # seconds between two looks at it
 _PATIENCE = 10.0  # seconds that a command has to end when asked to
 
@@ -48,6 +47,7 @@ class Request:
         max_slowdown: see `cheapest`.
         host_power: watts of the machine that no sensor here sees; counted for the whole time.
         shared: measure also where other processes use the GPU.
+        unlock: sweep also a clock that seems to be locked. The lock is then lost.
         max_latency: see `cheapest`; the work must then return its requests' latencies.
     """
 
@@ -57,6 +57,7 @@ class Request:
     max_slowdown: float = math.inf
     host_power: float = 0.0
     shared: bool = False
+    unlock: bool = False
     max_latency: float = math.inf
 
 
@@ -81,7 +82,8 @@ def common_values(controls: Sequence[Control]) -> list[int]:
     values = [value for value in first if all(value in other for other in others)]
     if len(values) < 2:
         raise ControlError(
-            f"{controls[0].device.name}: there are fewer than two settings to choose from"
+            f"{controls[0].device.name}: there are fewer than two settings to choose from. "
+            "A sweep doesn't go above a limit that is in force"
         )
     return values
 
@@ -109,7 +111,7 @@ def sweep(
         ControlError: they can't be set, or the energy can't be measured.
         InputError: even the highest setting misses the bound on the latency.
     """
-    unit, values = controls[0].unit, common_values(controls)
+    unit = controls[0].unit
     if not request.shared:
         _check_alone(controls)
     notes: dict[str, None] = {}
@@ -118,8 +120,7 @@ def sweep(
 
     def measure(value: float) -> Point:
         say(f"{request.name}: at {value:g} {unit}")
-        for control in controls:
-            control.set(int(value))
+        set_all(int(value))
         with _followed(controls) as clocks, measured(meter) as window:
             answered = work()
         energy = window.energy
@@ -135,7 +136,7 @@ def sweep(
                 f"a sensor failed between two measurements: {'; '.join(energy.notes)}"
             )
         notes.update(dict.fromkeys(energy.notes))
-        if clocks and abs(found := statistics.median(clocks) - value) > _NEAR:
+        if clocks and abs(found := statistics.median(clocks) - value) > NEAR_MHZ:
             notes[f"asked for {value:g} {unit}, the GPU ran at {value + found:g} {unit} (heat, its "
                   "power limit, or little to do)"] = None  # fmt: skip
         joules = energy.joules + request.host_power * energy.elapsed
@@ -151,7 +152,11 @@ def sweep(
         points.append(Point(setting=value, time=energy.elapsed, energy=joules, latency=latency))
         return points[-1]
 
-    with restored(controls, file):
+    with restored(controls, file) as set_all:
+        # Only now are the limits and locks the owner's, and not those of a sweep that was killed.
+        values = common_values(controls)
+        if not request.unlock:
+            _check_unlocked(controls)
         curve, best = search(
             measure,
             spread(values, request.settings),
@@ -207,6 +212,16 @@ def _check_alone(controls: Sequence[Control]) -> None:
             raise ControlError(
                 f"{device.name}: other processes compute on it ({', '.join(others)}): they would "
                 "be slowed down and measured too; end them, or add --shared"
+            )
+
+
+def _check_unlocked(controls: Sequence[Control]) -> None:
+    for control in controls:
+        if isinstance(control, ClockControl) and (clock := control.apparent_lock()):
+            raise ControlError(
+                f"{control.device.name}: its clock seems to be locked at {clock} MHz, and a sweep "
+                "couldn't put that lock back. Use --what power, or add --unlock if the clock may "
+                "be left unlocked"
             )
 
 

@@ -19,6 +19,7 @@ NVML_ERROR_NO_PERMISSION = 4
 NVML_ERROR_NOT_FOUND = 6
 NVML_ERROR_DRIVER_NOT_LOADED = 9
 NVML_ERROR_FUNCTION_NOT_FOUND = 13
+NVML_ERROR_GPU_IS_LOST = 15
 NVML_FI_DEV_POWER_INSTANT = 186
 NVML_POWER_SCOPE_GPU = 0
 NVML_CLOCK_SM = 1
@@ -35,6 +36,7 @@ CARD: dict[str, Any] = {
     "throttled": 9999,
     "throttle_bits": 0,
     "limit_mw": 250_000,
+    "enforced_mw": None,
     "limits_mw": [100_000, 250_000],
     "fails": {},
     "calls": [],
@@ -53,10 +55,10 @@ class NVMLError(Exception):
         return {3: "Not Supported", 4: "Insufficient Permissions"}.get(self.value, "Failed")
 
 
-def write(**changes: Any) -> None:
-    """Change the first card."""
+def write(index: int = 0, **changes: Any) -> None:
+    """Change one card."""
     cards = read()
-    cards[0].update(changes)
+    cards[index].update(changes)
     write_all(cards)
 
 
@@ -94,6 +96,7 @@ def nvmlDeviceGetCount() -> int:
 def nvmlDeviceGetHandleByIndex(index: int) -> int:
     if index >= len(read()):
         raise NVMLError(NVML_ERROR_NOT_FOUND)
+    _card(index, "nvmlDeviceGetHandleByIndex")
     return index
 
 
@@ -159,6 +162,11 @@ def nvmlDeviceGetPowerManagementLimit(handle: int) -> int:
     return _card(handle, "nvmlDeviceGetPowerManagementLimit")["limit_mw"]
 
 
+def nvmlDeviceGetEnforcedPowerLimit(handle: int) -> int:
+    card = _card(handle, "nvmlDeviceGetEnforcedPowerLimit")
+    return card["enforced_mw"] or card["limit_mw"]
+
+
 def nvmlDeviceGetPowerManagementLimitConstraints(handle: int) -> list[int]:
     return _card(handle, "nvmlDeviceGetPowerManagementLimitConstraints")["limits_mw"]
 
@@ -176,6 +184,5 @@ def nvmlDeviceSetPowerManagementLimit(handle: int, limit: int) -> None:
 
 
 def _set(handle: int, function: str, **changes: Any) -> None:
-    assert handle == 0
     card = _card(handle, function)
-    write(**changes, calls=[*card["calls"], [function, *changes.values()]])
+    write(handle, **changes, calls=[*card["calls"], [function, *changes.values()]])

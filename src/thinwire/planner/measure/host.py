@@ -252,7 +252,8 @@ def _nvml() -> MeterState:
     except OSError as error:
         sources, reasons = [], ["no NVIDIA driver" if NVML_LIBRARY in str(error) else str(error)]
     devices = f"{len(sources)} device{'s' if len(sources) != 1 else ''}"
-    return MeterState(name=name, readable=not reasons, detail="; ".join(reasons) or devices)
+    details = [devices, *reasons] if sources else reasons
+    return MeterState(name=name, readable=bool(sources), detail="; ".join(details))
 
 
 def _counters(interface: str, folder: Path) -> MeterState:
