@@ -32,7 +32,9 @@ SHARED := -n auto --maxprocesses 8 --dist worksteal
 DOCTESTS := --doctest-modules --ignore src/thinwire/integrations --ignore src/thinwire/run/serve/trainer.py \
 	--ignore tests/stored/image_runs.py --ignore tests/stored/hook_defaults.py
 # tests/first_tier.txt says which slow tests are not in the second tier.
-SUITE := $(PYTEST) $(SHARED) -r fEs $(DOCTESTS) tests src
+# FILES="..." on make's command line limits a tier to those.
+FILES := tests src
+SUITE := $(PYTEST) $(SHARED) -r fEs $(DOCTESTS) $(FILES)
 # Collecting all other files would take as long as dozens of these tests.
 DEVICE_TESTS = $(sort $(shell grep -rl --include 'test_*.py' 'mark\.device' tests))
 # `make test-oldest` takes the floors of pyproject.toml, or else VERSIONS and the newest of the rest.
@@ -70,7 +72,7 @@ test: $(READY) ## all fast tests, share with real processes, stored files, tutor
 test-all: $(READY) ## everything that must pass: all tests, doctests, the code in README and docs
 	$(SUITE) $(ARGS)
 
-test-rest: $(READY) ## only what test-all runs beyond test and test-cuda
+test-rest: $(READY) ## only what test-all runs beyond test and test-cuda; FILES="tests/loop" chooses
 	$(SUITE) -m second_tier $(ARGS)
 
 test-cuda: $(READY) ## the tests marked device: on real GPUs if there are some, else on tests/cuda_standin

@@ -116,7 +116,7 @@ def test_the_standin_is_made_for_the_pinned_torch():
 
 
 def test_continuous_integration_runs_each_tier_once():
-    targets = re.findall(r"^(?:exec )?make (test\S*)", (HOUSE / ".ci/run").read_text(), re.M)
+    targets = re.findall(r"^ *make (test\S*)", (HOUSE / ".ci/run").read_text(), re.M)
     assert targets == ["test-cuda", "test", "test-old-docs", "test-rest"]
 
 

@@ -15,16 +15,28 @@ concurrency:
 
 jobs:
   linux:
-    name: Linux, Python ${{ matrix.python }}
+    name: Linux, ${{ matrix.name }}
     runs-on: ubuntu-latest
     timeout-minutes: 120
     strategy:
       fail-fast: false
       matrix:
+        # Together, these jobs run all of `make test-all`, with whole grids.
         include:
-          - python: "3.15"
-            command: .ci/run
-          - python: "3.11"
+          - name: checks and the CUDA tier
+            command: make lint site test-cuda
+          - name: first tier and the last release's pages
+            command: make test test-old-docs
+          - name: second tier, 1 of 4
+            command: files=$(python tools/choose_tests.py --part 1/4) && make test-rest FILES="$files"
+          - name: second tier, 2 of 4
+            command: files=$(python tools/choose_tests.py --part 2/4) && make test-rest FILES="$files"
+          - name: second tier, 3 of 4
+            command: files=$(python tools/choose_tests.py --part 3/4) && make test-rest FILES="$files"
+          - name: second tier, 4 of 4
+            command: files=$(python tools/choose_tests.py --part 4/4) && make test-rest FILES="$files"
+          - name: share on Python 3.11
+            python: "3.11"
             command: make test-old-share
     steps:
       - uses: actions/checkout@v5
@@ -33,10 +45,10 @@ jobs:
           fetch-depth: 0 # for the pages of the last release
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version: ${{ matrix.python || '3.15' }}
       - run: ${{ matrix.command }}
       - name: Say if the CUDA tier was skipped
-        if: ${{ !cancelled() && matrix.command == '.ci/run' }}
+        if: ${{ !cancelled() && contains(matrix.command, 'test-cuda') }}
         env:
           PYTHONPATH: tests/cuda_standin
         run: |
