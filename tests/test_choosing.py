@@ -53,8 +53,9 @@ def test_what_the_other_tiers_gain_the_second_loses(tool):
     assert tool.budget_of(table) - tool.budget_of(longer) == 4 * 60
 
 
-def test_a_new_file_with_slow_tests_is_not_free(tool, tmp_path):
-    (tmp_path / "tests").mkdir()
+def test_a_new_file_with_slow_tests_is_not_free_and_those_for_wine_stay_out(tool, tmp_path):
+    (tmp_path / "tests/windows").mkdir(parents=True)
+    (tmp_path / "tests/windows/test_wine.py").write_text("")
     (tmp_path / "tests/test_new.py").write_text("pytestmark = pytest.mark" + ".distributed")
     (tmp_path / "tests/test_fast.py").write_text("")
     assert tool.costs_of({}, tmp_path) == {"tests/test_fast.py": 0, "tests/test_new.py": 60}

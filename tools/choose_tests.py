@@ -52,6 +52,8 @@ def costs_of(table: Table, house: Path = HOUSE) -> dict[str, float]:
     costs = {}
     for path in sorted(house.glob("tests/**/test_*.py")):
         file = path.relative_to(house).as_posix()
+        if file.startswith("tests/windows/"):  # pytest ignores these only if nobody names them
+            continue
         if ("second", file) in table:
             costs[file] = table["second", file].seconds
         elif re.search(r"mark\.(slow|distributed)", path.read_text(encoding="utf-8")):
