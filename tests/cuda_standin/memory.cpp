@@ -83,6 +83,7 @@ cudaError_t cudaMemGetInfo(size_t* spare, size_t* total) {
 
 cudaError_t cudaMalloc(void** address, size_t size) {
   TRY(open_context());
+  TRY(refuse_in_capture());
   size = (size + GPU_PAGE - 1) / GPU_PAGE * GPU_PAGE;
   Gpu* gpu = current_gpu();
   Lock lock(mutex);
@@ -98,6 +99,7 @@ cudaError_t cudaMalloc(void** address, size_t size) {
 
 cudaError_t cudaFree(void* address) {
   TRY(open_context());
+  TRY(refuse_in_capture());
   if (!address) return cudaSuccess;
   Block block = block_at(address);
   REQUIRE(block.start == address && block.gpu, cudaErrorInvalidValue);
@@ -109,6 +111,7 @@ cudaError_t cudaFree(void* address) {
 
 cudaError_t cudaHostAlloc(void** address, size_t size, unsigned) {
   TRY(open_context());
+  TRY(refuse_in_capture());
   *address = valloc(size);
   REQUIRE(*address, cudaErrorMemoryAllocation);
   remember({Kind::pinned, (char*)*address, size});
@@ -117,6 +120,7 @@ cudaError_t cudaHostAlloc(void** address, size_t size, unsigned) {
 
 cudaError_t cudaFreeHost(void* address) {
   TRY(open_context());
+  TRY(refuse_in_capture());
   forget(block_at(address));
   free(address);
   return cudaSuccess;
@@ -136,6 +140,15 @@ cudaError_t cudaHostUnregister(void* address) {
   REQUIRE(block.start == address && block.kind == Kind::registered,
           cudaErrorHostMemoryNotRegistered);
   forget(block);
+  return cudaSuccess;
+}
+
+// No other process can open the handle. It begins with the allocation's address, for a test to read.
+cudaError_t cudaIpcGetMemHandle(cudaIpcMemHandle_t* handle, void* address) {
+  Block block = block_at(address);
+  REQUIRE(block.start == address && block.gpu, cudaErrorInvalidValue);
+  *handle = {};
+  memcpy(handle->reserved, &address, sizeof address);
   return cudaSuccess;
 }
 

@@ -1,4 +1,4 @@
-// What the four parts of the CUDA runtime share: devices, memory, streams and launches.
+// What the parts of the CUDA runtime share: devices, memory, streams, graphs and launches.
 //
 // Global containers are made with `new` and never destroyed. The streams' threads and torch's
 // destructors still use them while the process exits.
@@ -59,6 +59,14 @@ void reserve_addresses();
 
 // streams.cpp
 Stream* new_stream(Gpu* gpu);
+Stream* stream_of(void* handle);
 void sleep_for(double seconds);
+
+// graphs.cpp
+cudaGraph_t capture_on(Stream* stream);  // or null
+void add_to_graph(cudaGraph_t graph, std::function<void()> work);
+void join_capture(cudaGraph_t graph, Stream* stream);  // unless that capture has ended
+cudaError_t spoil(cudaGraph_t graph);                  // fails, unless the graph is null
+cudaError_t refuse_in_capture();  // for a call that CUDA counts as unsafe, in any thread
 
 }  // namespace standin

@@ -40,7 +40,7 @@ HEADERS = (
     "torch/include",
 )
 FLAGS = ("-std=c++20", "-fPIC", "-fvisibility-inlines-hidden", "-DNDEBUG", "-Wall")
-DRIVER = ("devices", "memory", "streams", "launches", "libraries", "nccl")
+DRIVER = ("devices", "memory", "streams", "graphs", "launches", "libraries", "nccl")
 OPERATORS = ("kernels", "formulas")
 
 

@@ -87,6 +87,7 @@ struct CUevent_st {
   Stream* stream;
   uint64_t position = 0;
   std::shared_ptr<double> time;  // the stream may write it after the event is destroyed
+  cudaGraph_t graph = nullptr;   // that was being captured where the event was last recorded
 };
 
 namespace {
@@ -97,11 +98,6 @@ auto& streams = *new std::vector<Stream*>;
 std::vector<Stream*> all_streams() {
   Lock lock(mutex);
   return streams;
-}
-
-Stream* stream_of(void* handle) {
-  bool is_default = !handle || handle == cudaStreamLegacy || handle == cudaStreamPerThread;
-  return is_default ? current_gpu()->default_stream : (Stream*)handle;
 }
 
 double now() {
@@ -117,7 +113,17 @@ Stream* new_stream(Gpu* gpu) {
   return streams.emplace_back(new Stream(gpu));
 }
 
-void enqueue(void* stream, std::function<void()> work) { stream_of(stream)->push(std::move(work)); }
+Stream* stream_of(void* handle) {
+  bool is_default = !handle || handle == cudaStreamLegacy || handle == cudaStreamPerThread;
+  return is_default ? current_gpu()->default_stream : (Stream*)handle;
+}
+
+void enqueue(void* handle, std::function<void()> work) {
+  Stream* stream = stream_of(handle);
+  if (cudaGraph_t graph = capture_on(stream)) return add_to_graph(graph, std::move(work));
+  stream->push(std::move(work));
+}
+
 void finish_stream(void* stream) { stream_of(stream)->finish(); }
 
 void finish_all_streams() {
@@ -146,7 +152,9 @@ cudaError_t cudaDeviceSynchronize() {
   TRY(open_context());
   counts.waits++;
   for (Stream* stream : all_streams()) {
-    if (stream->gpu == current_gpu()) stream->finish();
+    if (stream->gpu != current_gpu()) continue;
+    TRY(spoil(capture_on(stream)));
+    stream->finish();
   }
   return kernel_error();
 }
@@ -182,6 +190,8 @@ cudaError_t cudaStreamGetPriority(cudaStream_t, int* priority) {
 
 cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
   TRY(open_context());
+  TRY(spoil(capture_on(stream_of(stream))));
+  TRY(refuse_in_capture());
   counts.waits++;
   finish_stream(stream);
   return kernel_error();
@@ -189,12 +199,17 @@ cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
 
 cudaError_t cudaStreamQuery(cudaStream_t handle) {
   TRY(open_context());
+  TRY(refuse_in_capture());
   Stream* stream = stream_of(handle);
   return stream->has_reached(stream->end()) ? cudaSuccess : cudaErrorNotReady;
 }
 
 cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned) {
   TRY(open_context());
+  if (event->graph) {  // a graph's work runs in the order of its capture, so it needs no wait
+    join_capture(event->graph, stream_of(stream));
+    return cudaSuccess;
+  }
   enqueue(stream, [recorded = *event] { recorded.stream->wait_until(recorded.position); });
   return cudaSuccess;
 }
@@ -204,26 +219,6 @@ cudaError_t cudaLaunchHostFunc(cudaStream_t stream, cudaHostFn_t function, void*
   enqueue(stream, [=] { function(argument); });
   return cudaSuccess;
 }
-
-// No stream ever captures a graph.
-
-cudaError_t cudaStreamBeginCapture(cudaStream_t, cudaStreamCaptureMode) {
-  fail_kernel("GAP: CUDA graphs");
-  return fail(cudaErrorNotSupported);
-}
-
-cudaError_t cudaStreamIsCapturing(cudaStream_t, cudaStreamCaptureStatus* status) {
-  *status = cudaStreamCaptureStatusNone;
-  return start_cuda();
-}
-
-cudaError_t cudaStreamGetCaptureInfo(cudaStream_t stream, cudaStreamCaptureStatus* status,
-                                     unsigned long long*, cudaGraph_t*, const cudaGraphNode_t**,
-                                     const cudaGraphEdgeData**, size_t*) {
-  return cudaStreamIsCapturing(stream, status);
-}
-
-cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode*) { return cudaSuccess; }
 
 // Events.
 
@@ -246,7 +241,8 @@ cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t handle) {
   REQUIRE(event->stream->gpu == stream->gpu, cudaErrorInvalidResourceHandle);
   event->stream = stream;
   event->position = stream->end();
-  if (!event->is_timed) return cudaSuccess;
+  event->graph = capture_on(stream);
+  if (!event->is_timed || event->graph) return cudaSuccess;
   event->time = std::make_shared<double>(now());
   if (!stream->has_reached(event->position)) {
     event->position = stream->push([time = event->time] { *time = now(); });
@@ -260,15 +256,21 @@ cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, uns
 
 cudaError_t cudaEventQuery(cudaEvent_t event) {
   TRY(start_cuda());
+  TRY(spoil(event->graph));
+  TRY(refuse_in_capture());
   return event->stream->has_reached(event->position) ? kernel_error() : cudaErrorNotReady;
 }
 
 cudaError_t cudaEventSynchronize(cudaEvent_t event) {
   TRY(start_cuda());
+  TRY(spoil(event->graph));
+  TRY(refuse_in_capture());
   counts.waits++;
   event->stream->wait_until(event->position);
   return kernel_error();
 }
+
+cudaError_t cudaIpcGetEventHandle(cudaIpcEventHandle_t*, cudaEvent_t) { return cudaSuccess; }
 
 cudaError_t cudaEventElapsedTime(float* milliseconds, cudaEvent_t start, cudaEvent_t end) {
   REQUIRE(start->time && end->time, cudaErrorInvalidResourceHandle);
