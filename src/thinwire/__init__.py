@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING
 from thinwire._base import began as _began  # noqa: F401 - it notes the time
 from thinwire._base.captures import watch_captures as _watch_captures
 from thinwire._base.lazy import export_lazily as _export_lazily
+from thinwire._base.sent_memory import watch_sent_memory as _watch_sent_memory
 from thinwire._base.system.kind import in_forked_children as _in_forked_children
 from thinwire._process_groups import watch_process_groups as _watch_process_groups
 from thinwire._version import __version__
@@ -150,8 +151,9 @@ _export_lazily(__name__, _HOMES)
 
 # At the import, because frameworks make their process group before they call any of thinwire.
 _watch_process_groups()
-# A script captures its CUDA graphs before it wraps the model.
+# Before it wraps its model, a script may capture the weights or send them to another process.
 _watch_captures()
+_watch_sent_memory()
 # A loader's forked worker must not collect its parent's garbage. Freeing a pinned batch calls CUDA,
 # which aborts a forked process.
 _in_forked_children(_gc.freeze)

@@ -69,6 +69,11 @@ def watch_process_groups(interface: str | None = None) -> None:
         catch_up(getattr(c10d, "_get_default_store", bool)(), _state.interface)
 
 
+def replaced_backend() -> str:
+    """The backend that the ranks have taken in place of the script's; empty if they keep that."""
+    return _state.backend
+
+
 def _wrap(around: Callable[[_Call, dict[str, Any]], Any], module: ModuleType) -> None:
     """Make the module's function call `around(call, arguments)`, which may change the arguments."""
     name, needed = HOOKS[module.__name__]

@@ -14,10 +14,11 @@ import functools
 import threading
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from types import ModuleType
 from typing import Any
 
+from thinwire._base.autograd_graph import nodes_behind
 from thinwire._base.importing import when_imported
 from thinwire._base.patches import GRAPHS
 from thinwire._base.patching import patch
@@ -33,7 +34,14 @@ _users: Counter[int] = Counter()
 under_way: dict[int, int] = {}
 """By the `id` of a graph: the thread that captures it, or is about to. Nearly always empty."""
 
-_graphs: weakref.WeakSet[Any] = weakref.WeakSet()
+_graphs: weakref.WeakKeyDictionary[Any, dict[int, Any]] = weakref.WeakKeyDictionary()
+"""By each graph that is alive: the tensors that it steps or whose `grad` it adds to, by `id`."""
+
+_watching: dict[int, contextlib.ExitStack] = {}
+"""By the `id` of a graph that is being captured: ends `_watch_training`."""
+
+on_training: list[Callable[[], None]] = []
+"""Called before a backward pass or an optimizer's step goes into a graph. They may raise."""
 
 
 def watch_captures() -> None:
@@ -55,11 +63,41 @@ def _begin(plain: Callable[..., None], graph: Any, /, *args: Any, **kwargs: Any)
         under_way[id(graph)] = thread
         _changed.wait_for(lambda: _users.keys() <= {thread}, _LONGEST)
     try:
+        _graphs[graph] = trained = {}
+        _watching[id(graph)] = _watch_training(trained)
         plain(graph, *args, **kwargs)
     except BaseException:
         _release(graph)
         raise
-    _graphs.add(graph)
+
+
+def _watch_training(trained: dict[int, Any]) -> contextlib.ExitStack:
+    from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+    from thinwire._base.torch_internals import never_compile, tree_leaves
+
+    def note(tensors: Iterable[Any]) -> None:
+        if is_capturing():
+            trained.update((id(tensor), tensor) for tensor in tensors)
+            for call in on_training:
+                call()
+
+    def on_backward(plain: Callable[..., None], tensors: Any, *args: Any, **kwargs: Any) -> None:
+        if kwargs.get("inputs") is not None:
+            note(tree_leaves(kwargs["inputs"]))
+        else:
+            nodes = nodes_behind(tree_leaves(tensors))
+            note(node.variable for node in nodes if hasattr(node, "variable"))
+        plain(tensors, *args, **kwargs)
+
+    def on_step(optimizer: Any, *_: Any) -> None:
+        note(param for group in optimizer.param_groups for param in group["params"])
+
+    never_compile(on_step)
+    undo = contextlib.ExitStack()
+    undo.callback(patch("torch.autograd.backward", on_backward))
+    undo.callback(register_optimizer_step_pre_hook(on_step).remove)
+    return undo
 
 
 def _end(plain: Callable[..., None], graph: Any, /, *args: Any, **kwargs: Any) -> None:
@@ -70,6 +108,8 @@ def _end(plain: Callable[..., None], graph: Any, /, *args: Any, **kwargs: Any) -
 
 
 def _release(graph: Any) -> None:
+    if (watching := _watching.pop(id(graph), None)) is not None:
+        watching.close()
     with _changed:
         under_way.pop(id(graph), None)
         _changed.notify_all()
@@ -78,6 +118,11 @@ def _release(graph: Any) -> None:
 def has_graphs() -> bool:
     """Whether a captured graph is alive. It reads and writes the addresses that it has seen."""
     return bool(_graphs)
+
+
+def are_trained_by_graph(params: Iterable[Any]) -> bool:
+    """Whether a graph that is alive steps any of these, or adds to its gradient."""
+    return any(id(param) in trained for param in params for trained in _graphs.values())
 
 
 def is_capturing() -> bool:

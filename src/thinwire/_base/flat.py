@@ -2,7 +2,7 @@
 
 The vectors are row-major and without padding on every device, so that packets and checkpoints don't
 depend on it. A parameter that needs another layout keeps its own memory and is copied. So does one
-whose memory another tensor refers to, as a kept state dict does.
+whose memory has another user: a kept state dict, a CUDA graph or another process.
 
 Shape suffixes: P all parameters.
 """
@@ -23,7 +23,9 @@ import torch
 from torch import nn
 from torch.overrides import TorchFunctionMode
 
+from thinwire._base.captures import has_graphs
 from thinwire._base.scattered import Scattered
+from thinwire._base.sent_memory import is_sent, note_part
 from thinwire._base.torch_internals import held_elsewhere, may_be_compiled, version
 from thinwire.errors import InputError
 
@@ -238,10 +240,15 @@ class Flat:
         return {k: moved(k, v) if v.shape == (numel,) else v for k, v in state.items()}
 
     def _find_holders(self) -> None:
-        """Note the parameters that a script has taken a tensor from, by `detach` or otherwise."""
+        """Note the parameters that a script has taken a tensor from, by `detach` or otherwise, or
+        has sent to another process. Nobody can ask a CUDA graph which addresses it holds."""
         self._held: set[int] = set()
-        if self._keeps_layout and not self.params_P.is_meta:
-            self._held = {i for i, is_held in enumerate(held_elsewhere(self._params)) if is_held}
+        if not self._keeps_layout or self.params_P.is_meta:
+            return
+        has_aliases = held_elsewhere(self._params)
+        for index, param in enumerate(self._params):
+            if has_aliases[index] or is_sent(param) or (has_graphs() and not param.is_cpu):
+                self._held.add(index)
 
     def _bind(self, index: int, pull: bool = True) -> None:
         """Move a parameter into the vector if it can lie there; with `pull`, its values too."""
@@ -622,7 +629,11 @@ def _with_own_storage(part: torch.Tensor) -> torch.Tensor:
     except (RuntimeError, ValueError, BufferError):  # a device that has no DLPack
         return part
     exact = own.data_ptr() == part.data_ptr() and own.untyped_storage().nbytes() == part.nbytes
-    return own if exact else part
+    if not exact:
+        return part
+    if part.is_cuda:
+        note_part(own, part)
+    return own
 
 
 def _sparse(grad: torch.Tensor) -> torch.Tensor:

@@ -142,12 +142,17 @@ register(
     Row("torch._C", "_cuda_synchronize _accelerator_synchronizeDevice", _QUEUED, "skip"),
     Row("torch.xpu", "synchronize", _QUEUED, "skip"),
     *(Row(kind, "capture_begin capture_end", _CAPTURES, "warn") for kind in GRAPHS),
+    Row("torch.UntypedStorage", "_share_cuda_", "to show another process a GPU's weights", "warn"),
     Row(
         "torch.distributed.Reducer",
         "_set_forward_pass_work_handle",
         "to let DDP's `join` count the ranks on thinwire's backend",
         "warn",
     ),
+)
+register(
+    "While a CUDA graph is captured",
+    Row("torch.autograd", "backward", "to notice a captured training step"),
 )
 register(
     "While a method trains",
@@ -192,6 +197,10 @@ register(
         for kind in ("Save", "Load")
     ),
     Row("torch.export", "export", "to export the ranks' mean", "skip"),
+    *(
+        Row(kind, "replay", "to give the ranks' mean to a captured evaluation", "skip")
+        for kind in GRAPHS
+    ),
     Row(_DDP, "forward", "to see a pass for which the script calls this method directly"),
     Row("torch.optim.Optimizer", "add_param_group", "to notice a script's further optimizers"),
     Row(

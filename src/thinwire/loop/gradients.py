@@ -19,6 +19,7 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
+from thinwire._base.captures import is_capturing
 from thinwire._base.torch_internals import UNSCALE, require
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._running import ended, running, running_loops
@@ -118,6 +119,10 @@ def _grads_to_clip(loop: Loop, grads: list[torch.Tensor]) -> list[torch.Tensor]:
     the rest. Left in, it would set a resumed run apart from an unbroken one.
     """
     flat = loop.flat
+    if is_capturing():
+        own = {id(param.grad) for param in flat.params}
+        if own.isdisjoint(map(id, grads)) or loop.leaves_to_graph():
+            return grads
     flat.keep_unused()
     before = [param.grad for param in flat.params]
     if loop.comm.size > 1:

@@ -3,6 +3,7 @@
 This is no part of thinwire's public API. `tests/test_layers.py` keeps the other packages to it.
 """
 
+from thinwire._base.autograd_graph import nodes_behind
 from thinwire.loop._left_out import LeftOut
 from thinwire.loop.base._control import Control
 from thinwire.loop.base._generators import Generators
@@ -21,9 +22,9 @@ from thinwire.loop.batches._guards import single_numbers
 from thinwire.loop.batches._orders import holds_rank
 from thinwire.loop.batches._takeover import grown_losses
 from thinwire.loop.batches._unequal import UnequalBatches
+from thinwire.loop.core._captured import CAPTURED_STEP
 from thinwire.loop.core._division import Obstacle
 from thinwire.loop.core._loop import Loop
-from thinwire.loop.core._losses import nodes_behind
 from thinwire.loop.core._refuse import Unsuited
 from thinwire.loop.core._running import at_exit, running
 from thinwire.loop.core._schedulers import route_steps, schedule_length, steps_of
@@ -92,6 +93,7 @@ from thinwire.loop.sharding import ShardedLoader
 from thinwire.loop.shared._writes import items_in
 
 __all__ = [
+    "CAPTURED_STEP",
     "KEY",
     "NO_OPTIMIZER",
     "OWN_DATA",

@@ -90,6 +90,8 @@ class Launch:
         parts: the ranks' shares of each batch, as `--parts` gives them; None without the flag.
         restart: under `run --hosts`, until it has been used; otherwise None.
         is_stopping: says whether the user has stopped the run, so that any rank may be gone.
+        on_captured_step: called when the script captures a step in a CUDA graph. It starts the
+            script again without a method, or else returns how the user can get that.
     """
 
     method: str | None = None
@@ -104,6 +106,7 @@ class Launch:
     parts: Parts | None = None
     restart: Restarting | None = None
     is_stopping: Callable[[], bool] = lambda: False
+    on_captured_step: Callable[[], str] = lambda: ""
 
     @property
     def fixes_shares(self) -> bool:

@@ -22,6 +22,7 @@ from typing import cast
 import torch
 
 from thinwire import errors
+from thinwire._base.captures import is_capturing
 from thinwire._base.fibers import inside_backward
 from thinwire.collectives._backend import tensors
 from thinwire.collectives._backend.connections import Connections
@@ -117,6 +118,11 @@ class Call:
 
     def start(self, key: str) -> None:
         """Begin. The key is equal on the ranks that take part, and different for each call."""
+        if self.device is not None and is_capturing():
+            raise BackendError(
+                "a collective of thinwire's backend can't be a part of a CUDA graph. Call it "
+                "outside the capture. On a fast network that you trust, --no-tls takes NCCL"
+            )
         if self.device is not None and self.device.type in _THREAD_SAFE:
             self.stream = torch.accelerator.current_stream(self.device)
             if self.sources or self._outputs:

@@ -7,11 +7,11 @@ from typing import Any
 
 import torch
 
+from thinwire._base.autograd_graph import nodes_behind
 from thinwire.loop.base._optimizer import optimized
 from thinwire.loop.batches._loss_kind import LossKind
 from thinwire.loop.batches._passes import GlobalBatch
 from thinwire.loop.batches._takeover import GrownLoss, grown_losses
-from thinwire.loop.core._losses import nodes_behind
 from thinwire.loop.core._steps import takes_local_steps
 from thinwire.loop.hooks._base import AbstractHook
 

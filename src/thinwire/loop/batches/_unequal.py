@@ -27,6 +27,7 @@ from typing import Any, cast
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from thinwire._base.autograd_graph import nodes_behind
 from thinwire._base.fibers import inside_backward
 from thinwire._base.observing import tell
 from thinwire._base.parts import Parts
@@ -51,7 +52,6 @@ from thinwire.loop.batches._passes import GlobalBatch
 from thinwire.loop.batches._takeover import why_no_room
 from thinwire.loop.batches._trial import EQUAL_FLAG, Computation, Trial
 from thinwire.loop.core._division import Cause, Obstacle
-from thinwire.loop.core._losses import nodes_behind
 from thinwire.loop.data._checks import OWN_DATA
 from thinwire.loop.data._schedule import Schedule, schedule_watchers
 from thinwire.loop.hooks._base import AbstractHook, hook_of, open_hooks

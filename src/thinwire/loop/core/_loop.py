@@ -36,6 +36,7 @@ from typing import Any, Protocol
 import torch
 from torch import nn
 
+from thinwire._base.captures import is_capturing
 from thinwire._base.fibers import refuse_in_backward
 from thinwire._base.flat import Flat
 from thinwire._base.observing import tell
@@ -52,6 +53,7 @@ from thinwire.loop.base._equalize import (
 from thinwire.loop.base._settings import adopt, settings_of
 from thinwire.loop.base._wrappers import how_to_begin_again
 from thinwire.loop.core._body import LoopBody, ServedBody
+from thinwire.loop.core._captured import guard_passes, guard_updates, refuse_captured_step
 from thinwire.loop.core._division import Division
 from thinwire.loop.core._global_step import GlobalStep
 from thinwire.loop.core._length import TrainingLength
@@ -271,6 +273,8 @@ class Loop:
         """Give all ranks rank 0's model, start the servers, and run the program to its first
         batch. Blocks."""
         if self.comm.size > 1:
+            self.stops.append(guard_updates(lambda: self.flat.params))
+            self.stops.append(guard_passes(self.model))
             if isinstance(self.comm, SocketComm):
                 self.comm.watch_script()
             wait_for_roundings = start_rounding(self.control, self.flat.params_P.device)
@@ -492,8 +496,16 @@ class Loop:
         with self.runner.recording_errors():
             self._overlap.ready(layer)
 
+    def leaves_to_graph(self) -> bool:
+        """Whether the script's call goes into a CUDA graph, which only a single rank may have."""
+        if not is_capturing():
+            return False
+        if self.comm.size > 1:
+            refuse_captured_step()
+        return True
+
     def _on_zero_grad(self, set_to_none: bool) -> None:
-        if self.closed:
+        if self.closed or self.leaves_to_graph():
             self._optimizer_patch.plain_zero_grad(set_to_none)
             return
         self.events.before_zero_grad.tell()
@@ -519,7 +531,7 @@ class Loop:
         Returns:
             What the closure returned, or None.
         """
-        if self.closed:
+        if self.closed or self.leaves_to_graph():
             return self._optimizer_patch.plain_step(closure, **self._optimizer_patch.keywords)
         refuse_in_backward("optimizer.step()")
         loss = None

@@ -40,6 +40,7 @@ from thinwire.loop.base._control import Control, LoopComm, connect_ranks, discon
 from thinwire.loop.base._equalize import compare_models, send_missing
 from thinwire.loop.base._place import size
 from thinwire.loop.base._wrappers import group_of, ranks_of
+from thinwire.loop.core._captured import guard_passes
 from thinwire.loop.core._length import TrainingLength
 from thinwire.loop.core._steps import check_scales
 from thinwire.loop.hooks._base import AbstractHook, count_trainings, open_hooks
@@ -135,6 +136,7 @@ def bucket_hook(
         if sends:
             _load_kernels(method, model)
             _hook_of[ddp] = hook
+            hook.undo.callback(guard_passes(model))
             _start_journal(hook)
         elif current_launch().record is not None and group_of(ddp).size() == size():
             _start_journal(hook, timed=False)

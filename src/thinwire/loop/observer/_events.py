@@ -6,6 +6,7 @@ import functools
 from collections.abc import Callable, Sequence
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 
+from thinwire._base.captures import is_capturing, under_way
 from thinwire._base.fibers import inside_backward
 from thinwire._base.patching import this_thread
 from thinwire.loop.observer._listeners import Listener
@@ -30,6 +31,8 @@ class Event(Generic[Function]):
             own code tells needs none.
         by_name: whether scripts import those functions by name. Each new listener then has them
             looked for again, and hears only of its own thread and of backward passes.
+        in_captures: whether it is also told while the script captures a CUDA graph. Nothing is
+            computed then, and what a listener launched would become a part of the graph.
 
     Attributes:
         functions: those of the present listeners, in order.
@@ -40,11 +43,13 @@ class Event(Generic[Function]):
         order: Sequence[Listener],
         attach: Callable[[Event[Function]], Undo] = lambda _: lambda: None,
         by_name: bool = False,
+        in_captures: bool = False,
     ):
         self.functions: tuple[Function, ...] = ()
         self._order = order
         self._attach = attach
         self._by_name = by_name
+        self._in_captures = in_captures
         self._entries: list[_Entry] = []
         self._inside_out: list[_Entry] = []
         self._detach: Undo | None = None
@@ -80,15 +85,22 @@ class Event(Generic[Function]):
 
     def tell(self, *args: Any) -> None:
         """Call each listener."""
+        if under_way and self._is_silent():
+            return
         for function in self.functions:
             function(*args)
 
     def around(self, plain: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Make a call inside the listeners. Each gets what it is to call, and the arguments."""
+        if under_way and self._is_silent():
+            return plain(*args, **kwargs)
         for entry in self._inside_out:
             if not self._by_name or _acts_for(entry.thread):
                 plain = functools.partial(entry.function, plain)
         return plain(*args, **kwargs)
+
+    def _is_silent(self) -> bool:
+        return not self._in_captures and is_capturing()
 
 
 def _acts_for(thread: tuple[int, int]) -> bool:

@@ -84,6 +84,8 @@ FORWARD = (
 AFTER_FORWARD = (Listener.MUTING, Listener.RECORD)
 AFTER_WRAPPER = (Listener.HOOKING, Listener.UNEQUAL, Listener.ON_DEMAND)
 COMPILED = (Listener.ONE_MODEL, Listener.UNEQUAL)
+CAPTURED_PASS = (Listener.METHOD,)
+REPLAY = (Listener.ONE_MODEL,)
 EXPORT = (Listener.ONE_MODEL,)
 
 SCALING = (Listener.GRADIENTS, Listener.BUCKETS)

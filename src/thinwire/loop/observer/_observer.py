@@ -28,10 +28,11 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
+from thinwire._base.captures import is_capturing, under_way
 from thinwire._base.devices import note_activations
 from thinwire._base.held_signals import held_signals
 from thinwire._base.importing import when_imported
-from thinwire._base.patches import COLLECTIVES, WRITERS
+from thinwire._base.patches import COLLECTIVES, GRAPHS, WRITERS
 from thinwire._base.patching import patch_everywhere, this_thread
 from thinwire._base.torch_internals import (
     CLIP,
@@ -78,6 +79,9 @@ class Observer:
         before_wrapper: a DDP module or its `forward` is called, before any of its hooks.
         after_wrapper: that call has returned; also gets the output.
         compiled: a function or module of `torch.compile` is about to run.
+        captured_pass: in place of `before_wrapper` and `before_forward`, while the script captures
+            a CUDA graph. It comes only where one of those has a listener.
+        replay: a CUDA graph is about to be replayed.
         export: `torch.export.export` is about to trace a model, also for ONNX.
         scaling: a GradScaler is about to scale a loss.
         backward: around `torch.autograd.backward`.
@@ -116,6 +120,8 @@ class Observer:
         self.compiled = Event[Callable[[], object]](
             order.COMPILED, lambda _: wrap(COMPILED_CALL, self._on_compiled)
         )
+        self.captured_pass = Event[OnForward](order.CAPTURED_PASS, in_captures=True)
+        self.replay = Event[Callable[[], object]](order.REPLAY, self._watch_replays)
         self.export = Event[Callable[[], object]](
             order.EXPORT,
             lambda _: patch_everywhere("torch.export", ["export"], self._on_export),
@@ -145,7 +151,9 @@ class Observer:
         self.message = _distributed(order.COLLECTIVE, "send batch_isend_irecv")
         self.load = _around_readers(order.LOAD, _LOADERS)
         self.open = _around_readers(order.OPEN, _OPENERS)
-        self.write = Event[AroundWrite](order.WRITE, self._watch_writers, by_name=True)
+        self.write = Event[AroundWrite](
+            order.WRITE, self._watch_writers, by_name=True, in_captures=True
+        )
         self.wrapping = _around(order.WRAPPING, f"{_DDP}.__init__")
         self.new_parameters = _around(order.NEW_PARAMETERS, "torch.optim.Optimizer.add_param_group")
         self.end = _distributed(order.END, "destroy_process_group")
@@ -190,7 +198,8 @@ class Observer:
 
         @uncompiled
         def begin(ddp: nn.Module, args: Any, kwargs: Any) -> None:
-            self.before_wrapper.tell(Forward.of(ddp, args, kwargs))
+            event = self.captured_pass if under_way and is_capturing() else self.before_wrapper
+            event.tell(Forward.of(ddp, args, kwargs))
 
         @uncompiled
         def end(ddp: nn.Module, args: Any, kwargs: Any, output: Any) -> None:
@@ -234,6 +243,16 @@ class Observer:
         if callable(compiler):  # `torch.compiler.disable` comes here too, without one
             self.compiled.tell()
         return plain(compiler)
+
+    def _watch_replays(self, event: Event[Any]) -> Undo:
+        def replay(plain: Any, graph: Any) -> None:
+            event.tell()
+            plain(graph)
+
+        undo = contextlib.ExitStack()
+        for kind in GRAPHS:
+            undo.callback(wrap(f"{kind}.replay", replay))
+        return undo.close
 
     def _on_export(self, _: str, plain: Any, /, *args: Any, **kwargs: Any) -> Any:
         self.export.tell()
@@ -337,7 +356,7 @@ def _around_readers(listeners: Sequence[Listener], targets: Sequence[str]) -> Ev
             when_imported(target.rpartition(".")[0], functools.partial(on_import, target))
         return undo.close
 
-    return Event(listeners, attach)
+    return Event(listeners, attach, in_captures=True)
 
 
 def _around_pass(target: str) -> Event[Around]:
@@ -413,7 +432,8 @@ class _BeforeForward:
 
     def __call__(self, module: nn.Module, args: Any, kwargs: Any = None) -> None:
         # torch leaves out the keywords if an earlier hook of this very pass has removed this one.
-        self.event.tell(Forward.of(module, args, kwargs or {}))
+        event = observer.captured_pass if under_way and is_capturing() else self.event
+        event.tell(Forward.of(module, args, kwargs or {}))
 
 
 class _AfterForward:

@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from thinwire._base.captures import is_capturing
 from thinwire._base.patching import this_thread
 from thinwire._base.torch_internals import PARAMETERS, never_compile
 from thinwire.loop.observer._calls import Kind, kind_of_pass, may_train
@@ -75,6 +76,11 @@ class Reads:
                 watched.on_read = self._on_read
                 self._dicts.append((vars(module), plain, watched))
 
+    @property
+    def is_watching(self) -> bool:
+        """Whether the caller's use of a weight would be told."""
+        return self._is_started and this_thread() == self._thread and not is_capturing()
+
     def start(self) -> None:
         """Tell of the next use, whatever its kind is."""
         self._last_modes = None
@@ -115,6 +121,6 @@ class Reads:
         self._tell()
 
     def _tell(self) -> None:
-        if self._is_started and this_thread() == self._thread:
+        if self.is_watching:
             self._last_modes = self._model.training, may_train()
             self._listener(kind_of_pass(self._model))

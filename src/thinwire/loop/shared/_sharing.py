@@ -140,6 +140,7 @@ class Sharing:
             # Gradients that are left over at an epoch's end are followed by no step.
             undo.callback(observer.loss.listen(Listener.ONE_MODEL, lambda _: self._start_reads()))
             undo.callback(observer.export.listen(Listener.ONE_MODEL, self._on_state_dict))
+            undo.callback(observer.replay.listen(Listener.ONE_MODEL, self._on_replay))
             for model, reads in zip(members(module), self._reads, strict=True):
                 uncompiled = getattr(model, "_orig_mod", model)
                 undo.callback(add_state_dict_hook(uncompiled, self._on_state_dict))
@@ -380,6 +381,13 @@ class Sharing:
             self._show_to_evaluation(kind)
         elif kind is not Kind.IN_EVAL_MODE and self._gradients is None:
             self._show_if_rare(self._reads_without_grad)
+
+    def _on_replay(self) -> None:
+        """A CUDA graph takes the weights without a look-up, and needs neither `eval()` nor
+        `no_grad()` to evaluate. One that is replayed between two steps most likely does so."""
+        if not self.loop.inside_step and all(reads.is_watching for reads in self._reads):
+            is_training = self.model.module.training
+            self._on_read(Kind.WITHOUT_GRADIENTS if is_training else Kind.EVALUATION)
 
     def _start_reads(self) -> None:
         for reads in self._reads if self.local else ():

@@ -17,6 +17,8 @@ class Level(enum.Enum):
     """The ranks' batches stay equal, whatever `--parts` says."""
     NO_METHOD = "no method"
     """The script trains as under torchrun. The backend, the files and the seeds stay."""
+    CAPTURED_STEP = "captured step"
+    """The same, for a script whose step is a CUDA graph."""
 
 
 @dataclass(frozen=True)
@@ -45,6 +47,11 @@ class Fallback:
                 "the script has failed in its first steps, so it starts again, and trains as under "
                 f"torchrun: {self.reason}. thinwire then can't send less, or give faster ranks "
                 "more work"
+            )
+        if self.level is Level.CAPTURED_STEP:
+            return (
+                f"the script starts again, and trains as under torchrun: {self.reason}. thinwire "
+                "then can't send less, or give faster ranks more work"
             )
         return f"the script starts again, and sees one machine with all ranks' GPUs: {self.reason}"
 

@@ -24,6 +24,7 @@ from thinwire._base import live_line, log, pauses
 from thinwire._base.observing import explain
 from thinwire._base.parts import Parts, parse_rank_parts
 from thinwire._base.patching import patch
+from thinwire._process_groups import replaced_backend
 from thinwire.errors import (
     DeadlockError,
     InputError,
@@ -34,6 +35,7 @@ from thinwire.errors import (
 )
 from thinwire.loop import finish, rank, size
 from thinwire.loop.interface import (
+    CAPTURED_STEP,
     Listener,
     at_exit,
     choose_method,
@@ -48,7 +50,7 @@ from thinwire.loop.interface import (
 from thinwire.loop.launch import Launch, current_launch, set_launch
 from thinwire.methods.table import python_arguments
 from thinwire.run._unedited._bypassed import BypassedWrapper
-from thinwire.run._unedited._fallback import Level
+from thinwire.run._unedited._fallback import Fallback, Level
 from thinwire.run._unedited._frameworks import allow_any_device, place_frameworks
 from thinwire.run._unedited._going_on import GoingOn
 from thinwire.run._unedited._imposed import has_imposed, impose, leave_to_script
@@ -68,7 +70,7 @@ from thinwire.run._unedited.children import (
     refuse_group,
     this_program,
 )
-from thinwire.run._unedited.restart import Restart
+from thinwire.run._unedited.restart import WARM_UP_STEPS, Restart, request_restart
 from thinwire.run.program import Program
 from thinwire.run.settings import MethodSpec
 from thinwire.run.split.unedited import (
@@ -79,7 +81,7 @@ from thinwire.run.split.unedited import (
     suggest_split,
 )
 from thinwire.wire._lost import needs_lost_rank
-from thinwire.wire._place import local_rank
+from thinwire.wire._place import is_encrypted, local_rank
 from thinwire.wire._stalls import on_stall
 from thinwire.wire.rendezvous import place_from_environment
 
@@ -314,7 +316,8 @@ class _Watch:
             self._watching += OwnExchange(self._on_own_exchange).stops
         keep_launchers_here()
         parts = None if request.parts is None else parse_rank_parts(request.parts)
-        has_equal_batches = mailbox.has_level(Level.EQUAL_BATCHES, Level.NO_METHOD)
+        has_no_method = mailbox.has_level(Level.NO_METHOD, Level.CAPTURED_STEP)
+        has_equal_batches = has_no_method or mailbox.has_level(Level.EQUAL_BATCHES)
         if has_equal_batches:
             parts = "equal"
         if self._restart is not None:
@@ -325,7 +328,7 @@ class _Watch:
         if is_split:
             impose_split(self._spec.settings)
             set_launch(Launch(on_start=self.on_start))
-        elif mailbox.has_level(Level.NO_METHOD):
+        elif has_no_method:
             place_frameworks()
             set_launch(Launch(on_start=self.on_start))
             observer.wrapping.listen(Listener.HOOKING, self._on_plain_wrap)
@@ -352,6 +355,7 @@ class _Watch:
             same_samples=lambda: self._start.same_samples,
             restart=None if has_equal_batches else self._restart,
             is_stopping=lambda: self.stopping.is_asked,
+            on_captured_step=self._on_captured_step,
         )
         set_launch(launch)
         self.workers.install()
@@ -359,6 +363,22 @@ class _Watch:
     def _on_plain_wrap(self, init: Any, ddp: nn.Module, *args: Any, **kwargs: Any) -> None:
         init(ddp, *args, **kwargs)
         self.on_start(ddp)
+
+    def _on_captured_step(self) -> str:
+        """See `Launch`. Only NCCL's exchange can be a part of a graph."""
+        restart = self._restart
+        if not has_imposed():  # the script has a line of thinwire, and so no other way to train
+            return ""
+        if restart is None or self._request.method is not None:
+            return "With `thinwire run --hosts` and no --method, it trains as under torchrun"
+        if replaced_backend() or dist.get_backend() == "gloo":
+            advice = "To train as under torchrun, DDP needs NCCL, which this run doesn't have"
+            if is_encrypted():
+                advice += ". NCCL can't encrypt. On a fast network that you trust, pass --no-tls"
+            return advice
+        if restart.loses_work() and not restart.is_warming_up:
+            return f"If it captures within {WARM_UP_STEPS} steps, it trains as under torchrun"
+        request_restart(self.mailbox, Fallback(Level.CAPTURED_STEP, f"it {CAPTURED_STEP}"))
 
     def _is_untrained(self) -> bool:
         """Whether the ranks could start again, and no training has begun in any process here."""
@@ -393,6 +413,7 @@ class _Watch:
 
         restart.on_start()
         if has_trained:
+            restart.follows_training = True
             restart.note_work()
         restart.watching.callback(observer.write.listen(Listener.LAUNCHER, on_write))
 

@@ -28,6 +28,9 @@ _FIRST_SECONDS = 60.0
 _TRIAL_UPDATES = 100
 """Optimizer steps after which no trial begins any more, with room for several optimizers."""
 
+WARM_UP_STEPS = 32
+"""Steps that may come before the capture of a CUDA graph, however long they take. DDP needs 11."""
+
 _WATCHED_UPDATES = 500
 """Optimizer steps after which nothing starts again, so that the steps needn't pay for watching."""
 
@@ -66,6 +69,7 @@ class Restart:
 
     Attributes:
         store: the launcher's, by which the ranks learn of each other's work; None for one rank.
+        follows_training: whether another process of this rank has trained before.
     """
 
     def __init__(self, mailbox: Mailbox, folder: str | None, is_new: bool):
@@ -75,6 +79,7 @@ class Restart:
             size = path.stat().st_size if path.exists() else 0
             mailbox.record.write([str(path), size, is_new])
         self.store: Any = None
+        self.follows_training = False
         self.watching = contextlib.ExitStack()
         self.watching.callback(note_creations(mailbox))
         self._num_updates = 0
@@ -135,6 +140,11 @@ class Restart:
             return self.store is not None and self.store.check([_HAS_WORK])
         except RuntimeError:  # the first host is lost
             return True
+
+    @property
+    def is_warming_up(self) -> bool:
+        """Whether this process has taken no more steps than come before a capture."""
+        return self._num_steps <= WARM_UP_STEPS and not self.follows_training
 
     def allow(self) -> None:
         """See `Restarting`."""
