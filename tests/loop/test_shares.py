@@ -3,6 +3,7 @@
 import itertools
 import math
 import random
+import statistics
 
 import pytest
 
@@ -63,6 +64,72 @@ def test_a_change_that_noise_has_hidden_is_tried_again():
         rule.follow([Timing(seconds, seconds) for seconds in times], limits)
         assert meeting != 2 or rule.sizes == rule.equal
     assert rule.sizes == (48, 16)
+
+
+def history_of(seconds, num_ranks=2, noise=0.0, seed=0, most=None):
+    """The sizes after each of 300 meetings, if a step takes `seconds(meeting, rank, size)`."""
+    draw = random.Random(seed)
+    rule = ShareRule(32, num_ranks, 0.0)
+    limits = Limits(batch=32, least=1, most=most or [math.inf] * num_ranks)
+    history = []
+    for meeting in range(300):
+        timings = []
+        for rank, size in enumerate(rule.sizes):
+            usual = seconds(meeting, rank, size)
+            steps = sorted(usual * draw.uniform(1, 1 + noise) for _ in range(4))
+            timings.append(Timing(steps[0], (steps[1] + steps[2]) / 2))
+        rule.follow(timings, limits)
+        assert sum(rule.sizes) == 32 * num_ranks
+        assert all(0 < size <= cap for size, cap in zip(rule.sizes, limits.most, strict=True))
+        history.append(rule.sizes)
+    return history
+
+
+@pytest.mark.parametrize("fixed", [(20, 24), (20, 20), (24, 20), (20, 22, 24, 28)])
+@pytest.mark.parametrize("until", [2, 30, 200])
+def test_sizes_that_no_longer_gain_become_equal_again(fixed, until):
+    def seconds(meeting, rank, size):
+        is_loaded = meeting < until and rank == len(fixed) - 1
+        return fixed[rank] + size * is_loaded
+
+    history = history_of(seconds, len(fixed))
+    assert history[1][-1] <= 20
+    assert statistics.mode(history[2 * until + 20 :] or history[-20:]) == (32,) * len(fixed)
+
+
+@pytest.mark.parametrize("fixed", [(20, 24), (20, 22, 24, 28)])
+@pytest.mark.parametrize("noise", [0.15, 0.5])
+def test_noise_doesnt_lead_the_sizes_away_where_a_step_takes_as_long_for_any(fixed, noise):
+    histories = [
+        history_of(lambda _, rank, size: fixed[rank], len(fixed), noise, seed) for seed in range(5)
+    ]
+    assert statistics.fmean(max(sizes) for history in histories for sizes in history[100:]) < 40
+
+
+def test_ranks_that_are_as_fast_with_any_batch_share_what_a_slow_one_leaves():
+    def seconds(_, rank, size):
+        return (15, 20, 24, 3 * size)[rank]
+
+    assert statistics.mode(history_of(seconds, 4)[20:]) == (40, 40, 40, 8)
+    limited = history_of(seconds, 4, most=[math.inf, math.inf, 36, 32])
+    assert statistics.mode(limited[20:]) == (42, 42, 36, 8)
+
+
+def test_probes_become_rare_where_unequal_sizes_do_gain():
+    history = history_of(lambda _, rank, size: (20, 2 * size)[rank])
+    assert history.count((54, 10)) >= 290
+    assert history[150:].count((54, 10)) >= 149
+
+
+def test_sizes_that_stop_gaining_go_back_although_all_times_have_followed_them():
+    def seconds(meeting, rank, size):
+        if rank == 0:
+            return size
+        return 3 * size if meeting < 10 else 32
+
+    history = history_of(seconds)
+    assert history[9] == (48, 16)
+    assert statistics.mode(history[30:]) == (32, 32)
 
 
 SAMPLES = {
