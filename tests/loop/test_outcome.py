@@ -331,6 +331,25 @@ def lines_of_a_training(wait_of_step, num_steps):
     return lines
 
 
+def test_the_line_tells_waiting_from_thinwires_own_work():
+    comm = mock.Mock(rank=0, size=2, hosts=None, meter=Meter(), lost=(), now=lambda: seconds)
+    comm.poll = lambda *_: None
+    progress = Progress(comm, mock.Mock(comm=comm, params=tuple, servers=[], length=lambda: 0))
+    progress._names = ["a", "b"]
+    progress._show = lambda *_: None
+    spent = comm.meter.phases.spent
+    spent["wait"] = 50 * 10**9  # before the training
+    seconds = 0.0
+    for step in range(1, 4):
+        progress.count(10)
+        seconds += 10
+        spent["wait"] += 2 * 10**9
+        spent["encode"] += (7 if step == 1 else 3) * 10**9
+        progress.stepped(step)
+        progress._counters[1] = copy.copy(progress._counters[0])
+    assert progress._describe(3, seconds) == "step 3; a does 50 % and waits 20 %, overhead 30 %"
+
+
 def test_a_host_that_doesnt_pay_is_named_early_and_once():
     line = (
         "from step 11 to 15, b did not help: that took 12 s, and a alone would have been sooner, "

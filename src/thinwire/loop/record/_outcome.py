@@ -33,6 +33,9 @@ _HIDDEN = 0.5
 
 _SAME_BYTES = 0.1
 
+_FELT_OVERHEAD = 0.1
+"""The share of a host's time from which the progress names thinwire's own work."""
+
 _FELT_SETUP = 2.0
 """Seconds. Loading kernels that are compiled already takes less, and isn't worth a sentence."""
 
@@ -46,7 +49,10 @@ class Counters(msgspec.Struct, kw_only=True):
         elapsed: seconds.
         setup: the seconds of thinwire's set-up, which `elapsed` leaves out.
         busy: those seconds in which it did what it would also do alone.
-        first_samples, first_elapsed, first_setup, first_busy: the same for the first step.
+        overhead: those in which it neither did that nor waited: it coded, sent and merged, or its
+            processor served thinwire's threads.
+        first_samples, first_elapsed, first_setup, first_busy, first_overhead: the same for the
+            first step.
         updating, evaluating, writing: the busy seconds after the first step that went into the
             optimizer's steps, into evaluations and into saving files.
         eval_samples: those of these evaluations.
@@ -59,10 +65,12 @@ class Counters(msgspec.Struct, kw_only=True):
     elapsed: float = 0.0
     setup: float = 0.0
     busy: float = 0.0
+    overhead: float = 0.0
     first_samples: float = 0.0
     first_elapsed: float = 0.0
     first_setup: float = 0.0
     first_busy: float = 0.0
+    first_overhead: float = 0.0
     updating: float = 0.0
     evaluating: float = 0.0
     writing: float = 0.0
@@ -85,6 +93,7 @@ class Counters(msgspec.Struct, kw_only=True):
             elapsed=self.first_elapsed,
             setup=self.first_setup,
             busy=self.first_busy,
+            overhead=self.first_overhead,
         )
 
     @property
@@ -106,6 +115,7 @@ class Counters(msgspec.Struct, kw_only=True):
             elapsed=factor * (self.elapsed - earlier.elapsed),
             setup=factor * (self.setup - earlier.setup),
             busy=factor * (self.busy - earlier.busy),
+            overhead=factor * (self.overhead - earlier.overhead),
             updating=factor * (self.updating - earlier.updating),
             evaluating=factor * (self.evaluating - earlier.evaluating),
             writing=factor * (self.writing - earlier.writing),
@@ -131,10 +141,17 @@ class Host:
         return sum(rank.samples / rank.wall_time for rank in self.ranks if rank.elapsed)
 
     @property
-    def waiting(self) -> float:
+    def lost_time(self) -> float:
         """The share of its time that went into waiting and exchanging."""
         elapsed = sum(rank.elapsed for rank in self.ranks)
         return max(0.0, 1 - sum(rank.busy for rank in self.ranks) / elapsed) if elapsed else 0.0
+
+    @property
+    def overhead(self) -> float:
+        """The part of that share which is thinwire's own work, and no waiting."""
+        elapsed = sum(rank.elapsed for rank in self.ranks)
+        share = sum(rank.overhead for rank in self.ranks) / elapsed if elapsed else 0.0
+        return min(max(0.0, share), self.lost_time)
 
     @property
     def step_time(self) -> float:
@@ -224,6 +241,9 @@ def progress_line(
     >>> slow = Counters(samples=20, elapsed=10, busy=10)
     >>> progress_line(40, 100, 15.0, [Host("a", [fast]), Host("b", [slow])], 0, 1.5)
     'step 40 of 100, 15 s left, loss 1.5; a does 75 % and waits 10 %'
+    >>> coding = Counters(samples=20, elapsed=10, busy=6, overhead=3.7)
+    >>> progress_line(40, 0, 0.0, [Host("a", [coding]), Host("b", [slow])], 0)
+    'step 40; a does 50 % and waits 3.0 %, overhead 37 %'
     >>> progress_line(40, 100, 15.0, [], 0, is_scheduled=True)
     "step 40 of the schedule's 100, 15 s left"
     """
@@ -236,7 +256,10 @@ def progress_line(
     if len(hosts) > 1:  # a single host has nobody to be compared with
         host = hosts[own]
         share = percent_words(host.wall_rate / (sum(other.wall_rate for other in hosts) or 1.0))
-        text += f"; {host.name} does {share} and waits {percent_words(host.waiting)}"
+        waiting = percent_words(host.lost_time - host.overhead)
+        text += f"; {host.name} does {share} and waits {waiting}"
+        if host.overhead >= _FELT_OVERHEAD:
+            text += f", overhead {percent_words(host.overhead)}"
     return text
 
 
@@ -331,7 +354,7 @@ def summarize(
     if gain < _HELPS and not has_lost:
         verdict += f" {others} did not help{' the speed' * is_split}."
         details += (
-            f" {fastest.name} lost {percent_words(fastest.waiting)} of its time to exchanges."
+            f" {fastest.name} lost {percent_words(fastest.lost_time)} of its time to exchanges."
         )
     elif gain < _SURELY_HELPS and not (has_lost or is_split or same_samples is False):
         verdict += f" {others} may not have helped."

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import math
+import operator
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -71,8 +72,8 @@ long as the one before, or some pause of a long training would pass for a slow l
 _PROBE_BYTES = 4 << 20
 """The link's speed is extrapolated to an exchange of this size, from a quarter of it at most."""
 
-_EXCHANGING = ("select", "encode", "send", "wait", "merge")
-"""The phases that a rank alone would not have."""
+_EXCHANGING = operator.itemgetter("select", "encode", "send", "wait", "merge")
+"""Gets the phases that a rank alone would not have."""
 
 _TAG = "progress"
 
@@ -157,6 +158,7 @@ class Progress:
         contention = Scheduler().read if self._is_on_cpu else Contention
         self._script = ScriptClock(comm.now, self._exchanging, contention)
         self._exchanged = 0.0  # by the end of the last step
+        self._waited_before = 0.0
         self._stretch: tuple[int, list[Counters]] | None = None
         self._stretch_seconds = _STRETCH_SECONDS
         self._has_told_slowdown = False
@@ -224,8 +226,14 @@ class Progress:
 
     def _exchanging(self) -> float:
         """The seconds so far that went into waiting, exchanging and coding."""
-        phases = [traffic.comm.meter.phases.so_far() for traffic in self._traffic]
-        return sum(spent[name] for spent in phases for name in _EXCHANGING) / 1e9
+        nanoseconds = 0
+        for traffic in self._traffic:
+            nanoseconds += sum(_EXCHANGING(traffic.comm.meter.phases.so_far()))
+        return nanoseconds / 1e9
+
+    def _waiting(self) -> float:
+        """Those of them that went into waiting, as the record counts it."""
+        return sum([traffic.comm.meter.phases.so_far()["wait"] for traffic in self._traffic]) / 1e9
 
     def aside(self) -> contextlib.AbstractContextManager[None]:
         """Within, this rank does nothing that it would also do alone."""
@@ -239,6 +247,7 @@ class Progress:
         if self._start is None:
             self._start = self._comm.now()
             self._setup_before = clock.setup_seconds()
+            self._waited_before = self._waiting()
         self._counters[self._comm.rank].samples += samples
         self._script.train()
 
@@ -262,10 +271,12 @@ class Progress:
         own.elapsed = self._comm.now() - self._start
         own.setup = clock.setup_seconds() - self._setup_before
         own.busy += sum(seconds.values())
+        own.overhead = own.elapsed - own.busy - (self._waiting() - self._waited_before)
         if self._first_step is None:
             self._first_step = step, own.elapsed
             own.first_samples, own.first_busy = own.samples, own.busy
             own.first_elapsed, own.first_setup = own.elapsed, own.setup
+            own.first_overhead = own.overhead
         else:
             own.updating += seconds[Activity.UPDATING]
             own.evaluating += seconds[Activity.EVALUATING]
