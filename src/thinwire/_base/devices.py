@@ -95,9 +95,19 @@ def spare_memory(device: torch.device, peak: int | None = None) -> int:
 
 def note_activations(device: torch.device) -> None:
     """A backward pass is about to begin, so the GPU holds what the forward pass has kept."""
-    if device.type == "cuda" and torch.backends.cudnn.benchmark:
-        held = torch.cuda.memory_allocated(device)
+    if device.type == "cuda" and torch.backends.cudnn.benchmark and torch.cuda.is_initialized():
+        held = torch.cuda.memory_stats_as_nested_dict(device)["allocated_bytes"]["all"]["current"]
         _before_backward[device] = max(_before_backward.get(device, 0), held)
+
+
+def _peak_and_cache(device: torch.device) -> tuple[int, int]:
+    """The bytes of the tensors at their peak, and those that the allocator holds now."""
+    if device.type == "cuda":
+        # torch's functions flatten and sort all statistics for each number, and steps ask often.
+        stats = torch.cuda.memory_stats_as_nested_dict(device)
+        return stats["allocated_bytes"]["all"]["peak"], stats["reserved_bytes"]["all"]["current"]
+    module = torch.get_device_module(device)
+    return module.max_memory_allocated(device), module.memory_reserved(device)
 
 
 def _peak_so_far(device: torch.device) -> int:
@@ -152,9 +162,9 @@ class TrainingPeak:
         if self.size is None:
             return
         try:
-            peak = self._module.max_memory_allocated(self._device)
+            peak, cache = _peak_and_cache(self._device)
             if peak == self._earlier:
-                peak = min(peak, self._module.memory_reserved(self._device))
+                peak = min(peak, cache)
             self.size = max(self.size, peak)
         except Exception as error:
             log.tolerated(_ASKING, error)
