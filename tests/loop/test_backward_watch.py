@@ -90,3 +90,17 @@ def test_the_gradient_over_the_loss_is_that_of_a_plain_step(watched, habit):
     torch.testing.assert_close(found, expected / loss.detach())
     assert backward.rate == 0.25
     assert math.isnan(watch.take(optimizer).loss)
+
+
+@pytest.mark.parametrize("layout", [torch.contiguous_format, torch.channels_last])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_scaling_that_torch_doesnt_count_shows_in_a_large_gradient_of_any_layout(layout, dtype):
+    model = nn.Conv2d(32, 50, 3).to(dtype=dtype, memory_format=layout)
+    flat = Flat(model, keep_layout=True)
+    flat.set_loose(True)
+    watch = BackwardWatch(flat)
+    watch.on_backward(torch.autograd.backward, model(torch.ones(1, 32, 3, 3, dtype=dtype)).sum())
+    assert model.weight.grad.is_contiguous(memory_format=layout)
+    for param in model.parameters():
+        param.grad.data.div_(4)
+    assert watch.take(torch.optim.SGD(model.parameters())).shrinkage == 4

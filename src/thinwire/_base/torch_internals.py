@@ -563,7 +563,31 @@ def _leaves(tree: Any) -> list[Any]:
 
 
 tree_map: Callable[[Callable[[Any], Any], Any], Any] = find("utils._pytree.tree_map") or _map
-tree_leaves: Callable[[Any], list[Any]] = find("utils._pytree.tree_leaves") or _leaves
+_torchs_leaves: Callable[[Any], list[Any]] = find("utils._pytree.tree_leaves") or _leaves
+_PLAIN_LEAVES = frozenset({torch.Tensor, type(None), bool, int, float, str})
+
+
+def tree_leaves(tree: Any) -> list[Any]:
+    """What nested containers hold, in order.
+
+    Each step looks into the script's inputs, outputs and losses several times. So plain containers
+    don't go through torch's registry, which takes several times as long.
+
+    >>> import collections
+    >>> tree_leaves([{"a": (1, None), "b": []}, collections.deque([2, [3]]), "text"])
+    [1, None, 2, 3, 'text']
+    """
+    kind = type(tree)
+    if kind in _PLAIN_LEAVES:
+        return [tree]
+    if kind is dict:
+        tree = tree.values()
+    elif kind is not list and kind is not tuple:
+        return _torchs_leaves(tree)
+    leaves = []
+    for part in tree:
+        leaves += tree_leaves(part)
+    return leaves
 
 
 def tree_map_only(kind: type, function: Callable[[Any], Any], tree: Any) -> Any:

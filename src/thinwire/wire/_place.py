@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import re
 import zlib
+from collections import ChainMap
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -67,7 +68,7 @@ def place_from_environment() -> Place | None:
             where its processes can meet.
     """
     hidden = {name: os.environ[_HIDDEN + name] for name in _RANKS if _HIDDEN + name in os.environ}
-    env = os.environ | hidden
+    env = ChainMap[str, str](hidden, os.environ)  # no copy, since scripts ask in each step
     if "WORLD_SIZE" not in env and "RANK" not in env:
         return _place_of_task(env)
     rank, size = _whole(env, "RANK"), _whole(env, "WORLD_SIZE")

@@ -10,6 +10,7 @@ been seen to keep a merge (`_merges.py`). A training goes back only if a hook tu
 
 from __future__ import annotations
 
+import math
 import statistics
 import weakref
 from collections.abc import Sequence
@@ -192,7 +193,9 @@ class Chooser:
         self._tell_of_equal_steps()
         if self._is_reviewing and not self._first.method.follows_speed:
             self._timer.end()
-        if self._first.method.in_background and self._signs.is_watching:
+        # Only a review reads the signs, or ends the watching.
+        is_read = self._is_reviewing and self._reviews.due < math.inf
+        if self._signs.is_watching and is_read and self._first.method.in_background:
             largest = max((loop.flat for loop in self._loops), key=lambda flat: len(flat.params_P))
             self._signs.add(largest.scattered_grad())
         if not self._first.method.follows_speed:

@@ -191,16 +191,20 @@ def mute(ddp: DistributedDataParallel, on_forward: Callable[[bool], None]) -> It
     wanted: list[bool] = []
     ended: list[bool] = []
 
+    def assign(name: str, value: bool) -> None:
+        object.__setattr__(ddp, name, value)  # a module's own is slow, and this is in each pass
+
     def before(*_: Any) -> None:
         if ended:  # by an earlier listener of this very forward pass
             return
         wanted.append(ddp.require_backward_grad_sync)
-        ddp.require_backward_grad_sync = ddp.require_forward_param_sync = False
+        assign("require_backward_grad_sync", False)
+        assign("require_forward_param_sync", False)
         on_forward(not wanted[-1])
 
     def after(*_: Any) -> None:
         if wanted:
-            ddp.require_backward_grad_sync = wanted.pop()
+            assign("require_backward_grad_sync", wanted.pop())
 
     with contextlib.ExitStack() as undo:
         undo.callback(ended.append, True)

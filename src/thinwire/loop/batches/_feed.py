@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import weakref
 from collections.abc import Callable, Sequence
-from fractions import Fraction
 from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
@@ -39,10 +38,11 @@ _SEARCHED = 64
 
 
 class _Layout(NamedTuple):
-    """Which axis of a model's first input counts the samples, and by what factor."""
+    """Which axis of a model's first input counts the samples, and its length for so many."""
 
     axis: int
-    factor: Fraction
+    length: int
+    samples: int
 
 
 class Shares(NamedTuple):
@@ -119,7 +119,7 @@ class Feed:
         self._skipped_before = 0
         self._trained_sizes: set[int] = set()
         self._layout: _Layout | None = None
-        self._values_a_sample: Fraction | None = None
+        self._first_size: tuple[int, int] | None = None  # the inputs' values, and their samples
 
     def watch(self, undo: contextlib.ExitStack) -> None:
         """Follow torch's loaders until `undo` is closed."""
@@ -358,22 +358,22 @@ class Feed:
         now = current.current
 
         def fits(index: int) -> bool:
-            return shape[axis] == factor * current.drawn[index].sizes[self._rank]
+            return shape[axis] * samples == length * current.drawn[index].sizes[self._rank]
 
         if self._layout is None:
             own = current.drawn[now].sizes[self._rank]
             axis = list(shape).index(own) if own in shape else 0
-            self._layout = _Layout(axis, Fraction(shape[axis], own))
-        axis, factor = self._layout
+            self._layout = _Layout(axis, shape[axis], own)
+        axis, length, samples = self._layout
         if axis >= len(shape) or fits(now):
             return
         later = range(now + 1, min(current.delivered, len(current.drawn)))
         # An input that only seems to be a multiple of the batch would hold the count back for good.
-        earlier = range(now - 1, max(now - _SEARCHED, -1), -1) if factor == 1 else ()
+        earlier = range(now - 1, max(now - _SEARCHED, -1), -1) if length == samples else ()
         found = next(filter(fits, [*later, *earlier]), None)
         if found is not None:
             current.current = found
-        elif not current.drawn[now].is_divided or factor != 1:
+        elif not current.drawn[now].is_divided or length != samples:
             self._follows_size = False
         elif self._follows_size and self._is_new_size(current.drawn[now]):
             own = current.drawn[now].sizes[self._rank]
@@ -385,9 +385,10 @@ class Feed:
         assert global_batch is not None
         own = global_batch.sizes[self._rank]
         values = sum(tensor.numel() for tensor in tensors)
-        if self._values_a_sample is None:
-            self._values_a_sample = Fraction(values, own)
-        self.shapes_vary |= not values or Fraction(values, own) != self._values_a_sample
+        if self._first_size is None:
+            self._first_size = values, own
+        first_values, first_samples = self._first_size
+        self.shapes_vary |= not values or values * first_samples != first_values * own
 
     def on_backward(self) -> bool:
         """The present batch has had a backward pass. Returns whether that is its first."""

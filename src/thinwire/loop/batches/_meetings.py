@@ -172,9 +172,10 @@ class Meetings:
 
     def _after_step(self) -> None:
         is_usual = self._reporter.end_step(self._division.sizes)
-        if self._is_active:
-            self._reporter.memory.end_step(self._device)
-        if self._is_active and not self._exchange.is_posted and self._time_from <= self.count:
+        if not self._is_active:
+            return
+        self._reporter.memory.end_step(self._device)
+        if not self._exchange.is_posted and self._time_from <= self.count:
             self._wait_for_device()
             if not is_usual:
                 self.timer.pause()

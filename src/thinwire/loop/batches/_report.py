@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import statistics
 from collections import deque
 from collections.abc import Sequence, Sized
 from typing import Any, NamedTuple
@@ -179,7 +178,7 @@ class Reporter:
     @property
     def _batches_a_step(self) -> int:
         """Of equally frequent numbers, the latest."""
-        return statistics.mode(self._batch_counts or [1])
+        return max(self._batch_counts, key=self._batch_counts.count, default=1)
 
     def end_training(self) -> None:
         """The script's loop has ended, and so has left the batches that it still holds."""

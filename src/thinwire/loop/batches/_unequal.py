@@ -34,6 +34,7 @@ from thinwire._base.parts import Parts
 from thinwire._base.torch_internals import inside_join, tree_leaves, tree_map_only
 from thinwire.collectives._backend import estimates
 from thinwire.loop.base._place import rank, size
+from thinwire.loop.base._wrappers import group_of
 from thinwire.loop.batches._balancer import Balancer, Policy
 from thinwire.loop.batches._coupling import couples_samples
 from thinwire.loop.batches._feed import Feed
@@ -101,7 +102,9 @@ class UnequalBatches:
         self._parts = parts
         self._fixed = parts if isinstance(parts, tuple) else None
         self._is_on = True
-        self._feed = Feed(rank(), size(), self._fixed, self._on_fixed, self.trial.fail)
+        self._rank = rank()
+        self._num_ranks = size()
+        self._feed = Feed(self._rank, self._num_ranks, self._fixed, self._on_fixed, self.trial.fail)
         self._feed.lost = self._lost
         self._feed.before_pass = self._before_pass
         self._balancer: Balancer | None = None
@@ -249,7 +252,8 @@ class UnequalBatches:
             return None
         if os.environ.get(OWN_DATA) == "1":
             balancer.reporter.obstacle = _OWN_DATA
-        if not spans_run(ddp):
+        # `spans_run` reads the whole environment, which is too slow for each pass.
+        if group_of(ddp).size() != self._num_ranks and not spans_run(ddp):
             balancer.reporter.obstacle = Obstacle("only some of the ranks train the model")
         if has_other_hook(ddp) and not self._fixed:
             balancer.leave(_OWN_HOOK)  # its waits can't be told from the computing
@@ -400,10 +404,10 @@ class UnequalBatches:
             return
         # The script may sum its loss over the ranks in place, before the backward pass or after it.
         earlier = (value for number, value in overwritten if number.data_ptr() == loss.data_ptr())
-        own_loss = next(earlier, loss).clone()
+        own_loss = next(earlier, loss)
         model = self._trained or balancer.models[0]
         if is_reported:
-            balancer.reporter.on_loss(balancer.models.index(model), own_loss)
+            balancer.reporter.on_loss(balancer.models.index(model), own_loss.clone())
         if lost_hosts_are_allowed():
             model.grown_loss.add(global_batch, balancer.hook.comm.rank, own_loss)
 
@@ -417,7 +421,7 @@ class UnequalBatches:
     # What assumes equal batches.
 
     def _check_divided(self, global_batch: GlobalBatch) -> None:
-        own = global_batch.sizes[rank()]
+        own = global_batch.sizes[self._rank]
         if global_batch.is_taken_over:
             self.trial.grown_to = max(self.trial.grown_to, own)
             if self._feed.obstacle:  # no meeting would act on it any more
@@ -427,7 +431,7 @@ class UnequalBatches:
         """Watch the layers in each model's first pass with a larger batch."""
         assert self._feed.current is not None
         usual = self._feed.current.batch
-        own = global_batch.sizes[rank()]
+        own = global_batch.sizes[self._rank]
         if global_batch.is_full and own > usual and ddp not in self._checked_shapes:
             self._checked_shapes.add(ddp)
             self._reshaping = watch_reshaping(ddp.module, usual, own, self.trial.fail)

@@ -8,7 +8,8 @@ all of these. Nothing here waits for a GPU.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+import operator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -38,9 +39,9 @@ class BackwardWatch:
         """Goes around `torch.autograd.backward`."""
         if inside_backward():  # that of a checkpointed layer
             return plain(*args, **kwargs)
-        before = self._versions()
+        before = list(self._versions())
         plain(*args, **kwargs)
-        if self._versions() == before:  # the loss of another model
+        if all(map(operator.eq, self._versions(), before)):  # the loss of another model
             return None
         given = dict(zip(("tensors", "grad_tensors"), args, strict=False)) | kwargs
         outputs = tree_leaves(given["tensors"])
@@ -48,7 +49,9 @@ class BackwardWatch:
         for output, weight in zip(outputs, weights, strict=False):
             if isinstance(output, torch.Tensor):
                 values = output.detach() if weight is None else output.detach() * weight
-                loss = values.as_subclass(torch.Tensor).sum(dtype=torch.float32)
+                if type(values) is not torch.Tensor:
+                    values = values.as_subclass(torch.Tensor)
+                loss = values.sum(dtype=torch.float32)  # a copy, which the script can't overwrite
                 loss = loss.to(self._flat.params_P.device)
                 self._loss = loss if self._loss is None else self._loss + loss
         self._norm = self._sample_norm()
@@ -71,13 +74,23 @@ class BackwardWatch:
             return Backward(loss, rate)
         return Backward(loss, rate, (before / now).nan_to_num(1.0, math.inf))
 
-    def _versions(self) -> list[Any]:
-        grads = (param.grad for param in self._flat.params)
-        return [grad is not None and (id(grad), version(grad)) for grad in grads]
+    def _versions(self) -> Iterator[tuple[int, int] | None]:
+        for param in self._flat.params:
+            grad = param.grad
+            yield None if grad is None else (id(grad), version(grad))
 
     def _sample_norm(self) -> torch.Tensor | None:
         params = self._flat.params
         grads = (param.grad for param in params[:: -(-len(params) // _TENSORS) | 1])
         dense = (grad for grad in grads if grad is not None and not grad.is_sparse)
-        samples = [grad.reshape(-1)[:: grad.numel() // _VALUES | 1].float() for grad in dense]
-        return torch.linalg.vector_norm(torch.cat(samples)) if samples else None
+        samples = [_sample(grad) for grad in dense]
+        return torch.linalg.vector_norm(torch.cat(samples).float()) if samples else None
+
+
+def _sample(grad: torch.Tensor) -> torch.Tensor:
+    """A view of some values, in the order of memory. `reshape` would copy `channels_last`."""
+    numel = grad.numel()
+    stride = numel // _VALUES | 1
+    if grad.is_contiguous() or grad.is_contiguous(memory_format=torch.channels_last):
+        return grad.as_strided((-(-numel // stride),), (stride,))
+    return grad.reshape(-1)[::stride]

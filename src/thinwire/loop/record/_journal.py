@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 import os
 from abc import ABC, abstractmethod
@@ -555,8 +556,11 @@ def num_samples(batch: Any) -> int:
     # torch looks into dicts, but not into other mappings, such as a tokenizer's output.
     leaves = tree_leaves([dict(part) if isinstance(part, Mapping) else part for part in parts])
     # A script's own class may hold the batch, as for padded images with their mask.
-    leaves += [value for leaf in leaves for value in getattr(leaf, "__dict__", {}).values()]
-    return len(next((x for x in leaves if isinstance(x, torch.Tensor) and x.dim()), ()))
+    held = (value for leaf in leaves for value in getattr(leaf, "__dict__", {}).values())
+    for leaf in itertools.chain(leaves, held):
+        if isinstance(leaf, torch.Tensor) and leaf.dim():
+            return leaf.shape[0]
+    return 0
 
 
 def _checked(key: str, value: Any) -> Any:

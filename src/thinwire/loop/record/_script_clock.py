@@ -68,8 +68,10 @@ class Scheduler:
             if thread.name.startswith("thinwire") and (number := thread.native_id):
                 # Linux's id of a thread's processor clock. `time.pthread_getcpuclockid` gives the
                 # same, but may crash if the thread has just ended.
-                with contextlib.suppress(OSError):
+                try:
                     self._background[number] = time.clock_gettime(~number << 3 | 6)
+                except OSError:
+                    continue
         try:
             delayed = int(os.pread(self._file, 128, 0).split()[1]) / 1e9
         except OSError:  # the thread has ended, and another one ends the training
