@@ -14,6 +14,22 @@ import io, os, threading, standin, torch, torch.distributed as dist, torch.multi
 import multiprocessing
 multiprocessing.process.ORIGINAL_DIR = os.getcwd()  # this process is forked from a warm one
 
+def compiled_functions(rank):
+    def shifted(x):
+        index = torch.cuda.current_device()
+        ones = torch.ones(1, device=index).to(torch.accelerator.current_device_index())
+        return x + ones * index + 30
+
+    def broken(x):  # the guards of its second half run under the script's own frame
+        torch._dynamo.graph_break()
+        return shifted(x)
+
+    for function, is_whole in ((shifted, True), (broken, False)):
+        function = torch.compile(function, backend="aot_eager", fullgraph=is_whole)
+        assert function(torch.zeros(1).cuda()).item() == 30 + rank
+        with torch.compiler.set_stance("fail_on_recompile"):
+            assert function(torch.zeros(1).cuda()).item() == 30 + rank
+
 def work(rank, size):
     own = torch.device("cuda", rank)
     torch.cuda.set_device(rank)
@@ -37,6 +53,15 @@ def work(rank, size):
     with torch.cuda.device(rank), torch.cuda.stream(torch.cuda.Stream(rank)):
         torch.cuda.synchronize(rank)
     assert torch.cuda.max_memory_allocated(rank)
+    with torch.accelerator.device_index(rank):
+        assert torch.accelerator.current_device_index() == rank
+    for place in (name, rank):
+        made = [torch.Generator(place), torch.Stream(device=place), torch.Event(place)]
+        assert [x.device.index for x in made[:2]] == [tensors[0].device.index] * 2
+        assert all(map(isinstance, made, (torch.Generator, torch.Stream, torch.Event)))
+        torch.cuda.set_rng_state(torch.cuda.get_rng_state(place), place)
+    if os.environ["COMPILES"]:
+        compiled_functions(rank)
     net = torch.nn.Linear(1, 1, bias=False).to(rank)
     torch.nn.init.zeros_(net.weight)
     model = torch.nn.parallel.DistributedDataParallel(net, device_ids=[rank], output_device=rank)
@@ -63,6 +88,7 @@ PROGRAMS = {
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_a_host_with_one_gpu_and_one_with_two_look_like_one_machine(tmp_path, monkeypatch, program):
     monkeypatch.setenv("PYTHONPATH", os.path.dirname(standin.__file__), prepend=os.pathsep)
+    monkeypatch.setenv("COMPILES", "yes" * (program == "spawn"))
     first, joiner = (Pc(tmp_path, name, torch=True) for name in ("first", "joiner"))
     count = "torch.cuda.device_count()"
     if program == "by the variable":

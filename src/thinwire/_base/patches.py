@@ -341,7 +341,12 @@ register(
     Row("torch.distributed.TCPStore", "__init__", "to have its ranks meet at the launcher"),
     Row("torch.utils.data.DistributedSampler", "__init__", _ONE_MACHINE),
     Row("torch.cuda", "device_count set_device current_device", _ONE_MACHINE, "skip"),
-    Row("torch.accelerator", "device_count", _ONE_MACHINE, "skip"),
+    Row(
+        "torch.accelerator",
+        "device_count set_device_index current_device_index",
+        _ONE_MACHINE,
+        "skip",
+    ),
     Row("os._Environ", "__getitem__", _ONE_MACHINE, "skip"),
     *(
         Row(f"torch.{module}", "_get_device_index", _GPU_NUMBERS, "warn")
@@ -349,6 +354,9 @@ register(
     ),
     Row("torch.accelerator", "_get_device_index", _GPU_NUMBERS, "skip"),
     Row("torch.accelerator.memory", "_get_device_index", _GPU_NUMBERS, "skip"),
+    Row("torch.accelerator.random", "_get_device_index", _GPU_NUMBERS, "skip"),
+    Row("torch.accelerator.device_index", "__init__", _GPU_NUMBERS, "skip"),
+    Row("torch", "Generator Stream Event", _GPU_NUMBERS),
     Row("torch.distributed", "barrier", _GPU_NUMBERS, "skip"),
     Row("threading.Thread", "start", _GPU_NUMBERS),
 )

@@ -17,6 +17,7 @@ import traceback
 import warnings
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from types import FrameType
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
@@ -325,6 +326,31 @@ def is_called_from(package: str) -> bool:
 def is_called_by_compiled() -> bool:
     """Whether a function or module of `torch.compile` is among the callers."""
     return is_called_from("torch._dynamo.eval_frame")
+
+
+def fold_in_graphs(wrapper: Callable[..., Any] | None) -> None:
+    """Have `torch.compile` take a patch's answer for a constant, as it takes the function's. It
+    lists such functions when it is imported, which may have been before the patch."""
+    tables = vars(sys.modules.get("torch._dynamo.variables.torch", object))
+    for name in ("constant_fold_functions", "constant_fold_functions_need_guards"):
+        if wrapper is not None and vars(wrapper)["__wrapped__"] in tables.get(name, ()):
+            tables[name][wrapper] = None
+
+
+def code_that_asks(frame: FrameType) -> Any:
+    """On whose behalf a frame calls a function whose answer `torch.compile` takes for a constant.
+
+    Returns:
+        An object with `f_code` and `f_globals`: the frame, or what the compiler traces there. None
+        for the compiler's guards, which run under any frame and need one answer.
+    """
+    module = frame.f_globals.get("__name__")
+    if module == "torch._dynamo.variables.torch" and frame.f_code.co_name == "call_function":
+        return frame.f_locals.get("tx", frame)
+    if (is_in_guard := find("_C._is_torch_function_all_disabled")) and is_in_guard():
+        return None
+    # A guard gets its value by `eval`.
+    return frame.f_back if frame.f_code.co_filename == "<string>" and not module else frame
 
 
 def has_compiled() -> bool:

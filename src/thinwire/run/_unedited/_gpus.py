@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from torch.overrides import TorchFunctionMode
 
-from thinwire._base.patching import patch
+from thinwire._base.patching import patch, substitute
 
 _RESOLVERS = (
     "torch.cuda",
@@ -25,12 +25,16 @@ _RESOLVERS = (
     "torch.cuda.memory",
     "torch.accelerator",
     "torch.accelerator.memory",
+    "torch.accelerator.random",
     "torch.nn.parallel.distributed",
 )
 """The modules whose functions pass each device through their own name `_get_device_index`."""
 
 _MOVES = ("to", "cuda", "_parse_to")
 """The functions that take a device without the keyword. `Module.to` calls the last."""
+
+_CLASSES = ("Generator", "Stream", "Event")
+"""torch's classes in C++ that take a device first, and ask no mode."""
 
 _WRAPPERS = ("thinwire._base.patching", "thinwire.run._unedited._machine", __name__)
 
@@ -60,10 +64,14 @@ def renumber_functions(true_index: Callable[[int], int]) -> None:
             kwargs["device_ids"] = [true_index(index) for index in kwargs["device_ids"]]
         return plain(*args, **kwargs)
 
+    def enter(plain: Any, block: Any, index: int | None) -> None:
+        plain(block, index if index is None or index < 0 else true_index(index))
+
     for name in _RESOLVERS:
         if name in sys.modules:  # `import torch` has loaded those that its release has
             patch(f"{name}._get_device_index", resolve, on=importlib.import_module(name))
     patch("torch.distributed.barrier", barrier)
+    patch("torch.accelerator.device_index.__init__", enter)
 
 
 def renumber_tensors(true_index: Callable[[int], int]) -> None:
@@ -83,8 +91,42 @@ def renumber_tensors(true_index: Callable[[int], int]) -> None:
             vars(thread)["run"] = renumbered
         plain(thread)
 
-    _Renumbering(true_index).__enter__()
+    mode = _Renumbering(true_index)
+    mode.__enter__()
     patch("threading.Thread.start", start)
+    for name in _CLASSES:
+        substitute(f"torch.{name}", _renumbered_class(getattr(torch, name), mode.true_device))
+
+
+def _renumbered_class(plain: type, true_device: Callable[[Any], Any]) -> type:
+    """Stands for a class whose constructor can't be patched. It makes objects of that class, and
+    is equal to it. Its own subclasses are ordinary."""
+
+    class Renumbered(type(plain)):
+        def __call__(cls, *args: Any, **kwargs: Any) -> Any:
+            if cls is not stand_in:
+                return super().__call__(*args, **kwargs)
+            if "device" in kwargs:
+                kwargs["device"] = true_device(kwargs["device"])
+            elif args and (len(args) == 1 or type(args[0]) is not int):  # or it is a stream's id
+                args = (true_device(args[0]), *args[1:])
+            return plain(*args, **kwargs)
+
+        def __instancecheck__(cls, value: Any) -> bool:
+            return type.__instancecheck__(plain if cls is stand_in else cls, value)
+
+        def __subclasscheck__(cls, other: type) -> bool:
+            return type.__subclasscheck__(plain if cls is stand_in else cls, other)
+
+        def __eq__(cls, other: object) -> bool:
+            return cls is other or (cls is stand_in and other is plain)
+
+        def __hash__(cls) -> int:
+            return type.__hash__(plain if cls is stand_in else cls)
+
+    stand_in = None  # making the class asks for its hash
+    stand_in = Renumbered(plain.__name__, (plain,), {"__module__": "torch"})
+    return stand_in
 
 
 class _Renumbering(TorchFunctionMode):
@@ -97,15 +139,16 @@ class _Renumbering(TorchFunctionMode):
     ) -> Any:
         kwargs = kwargs or {}
         if func is torch.device:
-            return self._true(func(*args, **kwargs))
+            return self.true_device(func(*args, **kwargs))
         if "device" in kwargs:
-            kwargs = {**kwargs, "device": self._true(kwargs["device"])}
+            kwargs = {**kwargs, "device": self.true_device(kwargs["device"])}
         elif (name := getattr(func, "__name__", "")) in _MOVES:
             position = 0 if name == "_parse_to" else 1
-            args = tuple(self._true(x) if i == position else x for i, x in enumerate(args))
+            args = tuple(self.true_device(x) if i == position else x for i, x in enumerate(args))
         return func(*args, **kwargs)
 
-    def _true(self, device: Any) -> Any:
+    def true_device(self, device: Any) -> Any:
+        """A number, name or device as this host knows it; anything else as it is."""
         if type(device) is int and device >= 0:
             return self._true_index(device)
         if isinstance(device, str) and device.startswith("cuda:"):

@@ -31,6 +31,7 @@ from torch.distributed.rendezvous import rendezvous
 
 from thinwire._base.patching import patch
 from thinwire._base.system.kind import HAS_LIBUV
+from thinwire._base.torch_internals import code_that_asks, fold_in_graphs
 from thinwire.errors import InputError
 from thinwire.run._unedited._fallback import Fallback, Level
 from thinwire.run._unedited._gpus import caller, package_of, renumber_functions, renumber_tensors
@@ -112,7 +113,8 @@ class Machine:
         if self.is_one:
             self._show_one_machine()
         elif self.rank != self._local_rank:
-            self._watching.callback(patch("torch.cuda.set_device", self._on_set_device))
+            for setter in ("torch.cuda.set_device", "torch.accelerator.set_device_index"):
+                self._watching.callback(patch(setter, self._on_set_device))
             sampler = "torch.utils.data.DistributedSampler.__init__"
             self._watching.callback(patch(sampler, self._on_sampler))
 
@@ -141,7 +143,8 @@ class Machine:
         # Another rank's GPU is on another host. What the script puts there is meant for this rank.
         renumber_functions(lambda _: own)
         renumber_tensors(lambda _: own)
-        patch("torch.cuda.current_device", self._current_device)
+        for getter in ("torch.cuda.current_device", "torch.accelerator.current_device_index"):
+            fold_in_graphs(patch(getter, self._current_device).wrapper)
         if not self._mailbox.has_level(Level.OWN_WORKERS):
             self.take_gpu()
 
@@ -152,8 +155,8 @@ class Machine:
 
     def _current_device(self, plain: Any) -> int:
         """Libraries hand this number to CUDA itself, as Triton does."""
-        index = plain()
-        return self.rank if _is_scripts_own(caller()) else index
+        index, asker = plain(), code_that_asks(caller())
+        return self.rank if asker is not None and _is_scripts_own(asker) else index
 
     def _count(self, plain: Any) -> int:
         return self._shown_count(plain(), caller())
