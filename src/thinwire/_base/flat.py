@@ -113,6 +113,7 @@ class Flat:
             can step.
         grad_P: all gradients. It has no data while they are loose.
         is_loose: see `set_loose`.
+        is_stale: whether a `pull` was left out. Until the next one, `push` does nothing.
         layers: one entry per parameter tensor.
         sparse: identities of parameters whose gradients are known to be sparse.
         unused: indices of the layers that no backward pass had reached when `collect_grad` was
@@ -135,7 +136,7 @@ class Flat:
         self.model = model
         self._takes_apart = apart
         self._keeps_layout = keep_layout
-        self.discarded = self.is_loose = False
+        self.discarded = self.is_loose = self.is_stale = False
         self.sparse: set[int] = set()
         self._lay_out(model, only)
 
@@ -302,10 +303,17 @@ class Flat:
         left = [i for i in moved if i in self._apart and i not in before]
         return [self.layers[i].name for i in left if i in self._own_grads or i not in self._held]
 
-    def sample(self, stride: int) -> torch.Tensor:
-        """A copy of every `stride`-th weight. A parameter that is apart is read where it lies."""
+    def sample(self, stride: int, is_in_sync: bool = False) -> torch.Tensor:
+        """A copy of every `stride`-th weight. A parameter that is apart is read where it lies.
+
+        Args:
+            stride: the distance between two of them in the vector.
+            is_in_sync: whether nothing has been written since a `pull` or a `push`.
+        """
         values = self.params_P.data[::stride].clone()
-        for index in self._apart:
+        for index, place in self._apart.items():
+            if is_in_sync and self._params[index].dtype == place.dtype:  # or a push has rounded
+                continue
             layer = self.layers[index]
             first = -layer.start % stride
             if layer.start + first < layer.stop:
@@ -315,13 +323,29 @@ class Flat:
 
     def pull(self) -> None:
         """Copy the parameters that are apart into the vector."""
-        for index, place in self._apart.items():
-            place.copy_(self._params[index].data)
+        self.is_stale = False
+        if self._apart:
+            self._copy_apart(self._apart, is_pull=True)
 
     def push(self, only: int | None = None) -> None:
         """Copy the vector into the parameters that are apart, or into one of them."""
-        for index in self._apart if only is None else self._apart.keys() & {only}:
-            self._params[index].data.copy_(self._apart[index])
+        if self._apart and not self.is_stale:
+            indices = self._apart if only is None else self._apart.keys() & {only}
+            self._copy_apart(indices, is_pull=False)
+
+    def _copy_apart(self, indices: Iterable[int], is_pull: bool) -> None:
+        """A GPU copies those with the vector's layout together, and each other by itself."""
+        targets, sources = [], []
+        for index in indices:
+            weights, place = self._params[index].data, self._apart[index]
+            target, source = (place, weights) if is_pull else (weights, place)
+            if place.is_cuda and index not in self._own_grads:
+                targets.append(target)
+                sources.append(source)
+            else:
+                target.copy_(source)
+        if targets:
+            torch._foreach_copy_(targets, sources)  # pyright: ignore[reportPrivateImportUsage]
 
     def discard_grad(self) -> None:
         """Zero a collected gradient that isn't finite."""

@@ -6,7 +6,8 @@ device first, however a script has imported it, and that grouping is patched. A 
 handled in one of four ways:
 
 * Exact methods that send during backward sum the scaled gradients, so all scalers see it.
-* With local steps, the rank leaves out its own update and the step counts.
+* With local steps, the rank leaves out its own update and the step counts. Under `continuous`,
+  a fused optimizer does that on the GPU.
 * Where some rank has no scaler, the rank gives a gradient of zero and the step counts.
 * Otherwise the ranks tell each other before the exchange, and all skip the step.
 """
@@ -143,6 +144,9 @@ def _before_scaling(loop: Loop, scaler: torch.GradScaler) -> None:
         require(UNSCALE, "use a GradScaler on several ranks (bfloat16 needs none)")
         if loop.body.overlap is not None:
             loop.body.overlap.scaled = True
+        # A probe of the optimizer would take a step that is left out for one of its habits.
+        is_unread = loop.flat.is_loose and not loop.body.is_probed()
+        loop.decisions.leave_overflows_to_optimizer(is_unread)
 
 
 def _unscale(
@@ -159,6 +163,12 @@ def _unscale(
         loop.decisions.compare_scales(scaler.get_scale)
         loop.exchange()
     found = plain(scaler, optimizer, *args)
+    if loop.decisions.optimizer_skips:
+        if found:
+            loop.decisions.note_unseen_overflow(found.values())
+        return found
+    # In main memory, so that the scaler's own look at them doesn't wait for the GPU again.
+    found = {device: flag.cpu() for device, flag in found.items()}
     overflow = any(bool(each) for each in found.values())
     if overlap is not None and overlap.exact:
         overlap.overflowed = overflow

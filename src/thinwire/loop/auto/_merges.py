@@ -76,6 +76,7 @@ class MergeCheck:
         self._update_size: float | None = None
         self._leaks: list[_Leak] = []
         loop.body.around_step = self._around_step
+        loop.body.is_probed = self._may_probe
 
     @property
     def is_open(self) -> bool:
@@ -97,6 +98,9 @@ class MergeCheck:
     def start(self) -> None:
         """Probe the next steps for `auto`, which acts on the verdict."""
         self._is_started = self._is_autos = True
+
+    def _may_probe(self) -> bool:
+        return not self._is_over and (self._is_started or self._loop.body.weighs_updates)
 
     @contextlib.contextmanager
     def _around_step(self) -> Iterator[None]:

@@ -231,7 +231,7 @@ class Meetings:
 
     def _rates(self) -> list[float] | None:
         # A script may leave out its scheduler's step where its GradScaler has skipped.
-        if self._optimizer is None or (self._loop and self._loop.decisions.skipped):
+        if self._optimizer is None or (self._loop and self._loop.decisions.count_skipped()):
             return None
         return [float(group.get("lr") or 0.0) for group in self._optimizer.param_groups]
 

@@ -71,6 +71,7 @@ class LoopBody:
         timed: whether anybody reads where the program's time goes.
         after_exchange: called before each step of the optimizer.
         around_step: returns the block within which the optimizer steps the flat vector.
+        is_probed: says whether that block may read or write the vector.
         sums_non_finite: whether an early exchange takes a gradient that isn't finite, as DDP does.
         non_finite: the error that was put off for such a gradient in the step under way.
     """
@@ -104,6 +105,7 @@ class LoopBody:
         self.timed = comm.size > 1
         self.after_exchange: list[Callable[[], None]] = []
         self.around_step: Callable[[], contextlib.AbstractContextManager] = contextlib.nullcontext
+        self.is_probed: Callable[[], bool] = lambda: False
         self.sums_non_finite = False
         self.non_finite: NonFiniteError | None = None
         self.journal: Journal | None = None

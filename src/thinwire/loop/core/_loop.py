@@ -84,7 +84,7 @@ from thinwire.loop.record._journal import Journal, Values
 from thinwire.loop.record._stats import Counts, Stats
 from thinwire.loop.runtime import MethodState, Runner
 from thinwire.loop.runtime.frozen import note_origin
-from thinwire.methods import Auto, Method
+from thinwire.methods import SSGD, Auto, Method
 from thinwire.methods.continuous.interface import averaging_of
 from thinwire.methods.harm import Cautions
 from thinwire.wire.meter import Meter
@@ -386,6 +386,7 @@ class Loop:
         self.body.weighs_updates = takes_local_steps(method)
         self.decisions.follow(method)
         self._follow_gradients()
+        self.decisions.leave_overflows_to_optimizer(False)
         if self.runner.paused and averaging_of(self.worker).follow(method):
             self.runner.switch(method, restarts=False)
         else:
@@ -472,7 +473,15 @@ class Loop:
             if self._changes.unfrozen:  # now, before the method sends anything for this step
                 self.follow_changes()
             if self.is_settled:
-                self.runner.advance(Request.FORWARD)
+                merges, is_other = self.method.in_background, not self._only_steps
+                self.runner.advance(Request.FORWARD, reads=merges or is_other, writes=is_other)
+
+    @property
+    def _only_steps(self) -> bool:
+        """Whether the program leaves the weights alone from a forward pass until the optimizer has
+        stepped. `continuous` only looks at them as the pass begins, and merges after the step."""
+        is_known = self.method.in_background or type(self.method) is SSGD
+        return is_known and not self.body.is_probed()
 
     def _on_backward(self, plain: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         if self.method.in_background:
@@ -605,7 +614,11 @@ class Loop:
         """Resume the program until it is past the gradient of one step. Blocks."""
         if self.body.state is State.BETWEEN_STEPS:
             self.runner.advance(request)
-        if self.body.state is State.COMPUTING:
+        if self.body.state is not State.COMPUTING:
+            return
+        if request is Request.STEP and self._only_steps and not self.flat.discarded:
+            self.runner.advance(request, reads=False, writes=self.method.in_background)
+        else:
             self.runner.advance(request)
 
     def _count_step(self) -> None:
@@ -706,7 +719,7 @@ class Loop:
 
     def stats(self) -> Stats:
         """See `thinwire.loop.stats`."""
-        return self._counts.stats(self.steps, self.decisions.skipped)
+        return self._counts.stats(self.steps, self.decisions.count_skipped())
 
     # Checkpoints.
 

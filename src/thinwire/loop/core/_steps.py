@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -11,6 +12,7 @@ import torch
 
 from thinwire._base.advice import method_words, worded
 from thinwire._base.flat import Flat, digest
+from thinwire._base.torch_internals import STEP_UNSCALES
 from thinwire.errors import InputError, nearest
 from thinwire.loop.base._control import AbstractGather, Control, OwnGather
 from thinwire.methods import Method
@@ -79,7 +81,9 @@ class StepAgreement:
     Attributes:
         skipping: whether no rank takes the step that is under way.
         own_overflow: whether this rank's scaler leaves out its gradient, while the step counts.
-        skipped: updates that this rank has left out for gradients that weren't finite.
+        skipped: updates that this rank has left out for gradients that weren't finite, as far as
+            the host knows; see `count_skipped`.
+        optimizer_skips: whether the optimizer's kernel leaves out an overflow, unseen by the host.
         savers: the gather of `tw.save`, which this rank leaves when its loop ends.
         round_alike: whether equal steps keep the replicas equal on these processors.
         before_first_step: called on all ranks together, also on one that ends without a step.
@@ -95,6 +99,8 @@ class StepAgreement:
     ):
         self.skipping = self.own_overflow = False
         self.skipped = 0
+        self.optimizer_skips = False
+        self._unseen_skips: torch.Tensor | None = None
         self.savers: AbstractGather | None = None
         self.round_alike = True
         self.before_first_step: list[Callable[[], None]] = []
@@ -274,6 +280,34 @@ class StepAgreement:
             self.skipping = overflowed = any(self._share("overflow", overflowed))
         self.skipped += overflowed
         return overflowed
+
+    def leave_overflows_to_optimizer(self, may_skip: bool) -> None:
+        """Let a GradScaler hand its overflows to a fused optimizer, as it does under DDP. The host
+        then needn't wait for the backward pass. That suits only a step that counts in any case.
+
+        Args:
+            may_skip: whether the method bears a gradient that isn't finite.
+        """
+        optimizer = self._optimizer
+        skips = (
+            may_skip
+            and self._local
+            and not self._skip
+            and type(optimizer).__module__.startswith("torch.optim.")
+            and all(group.get("fused") for group in optimizer.param_groups)
+        )
+        if skips != self.optimizer_skips:
+            self.optimizer_skips = vars(optimizer)[STEP_UNSCALES] = skips
+
+    def note_unseen_overflow(self, flags: Iterable[torch.Tensor]) -> None:
+        """The optimizer will skip this update if a GradScaler has set the flag of any device."""
+        flag = functools.reduce(lambda x, y: x.maximum(y.to(x)), flags)
+        count = self._unseen_skips
+        self._unseen_skips = flag.clone() if count is None else count + flag.to(count)
+
+    def count_skipped(self) -> int:
+        """`skipped`, with the updates that the optimizer has left out. May wait for a GPU."""
+        return self.skipped + (0 if self._unseen_skips is None else int(self._unseen_skips))
 
     def compare_scales(self, scale: Callable[[], float | None]) -> list[float | None]:
         """Each rank's first scale, or None for a rank without a GradScaler. Blocks once.

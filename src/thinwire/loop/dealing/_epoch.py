@@ -266,7 +266,7 @@ class Epochs:
     def _arrive(self, obstacle: Obstacle | None, data: dict[str, str]) -> None:
         """Send this rank's report for the next meeting."""
         # Scripts may leave out the scheduler's step where their GradScaler has skipped.
-        rates = None if self._training.skipped else self._schedule.rates()
+        rates = None if self._loop.decisions.count_skipped() else self._schedule.rates()
         reason, cause, _ = self._late_obstacle() or obstacle or Obstacle("")
         report = PassReport(self._loop.steps, self._given, rates, reason, cause.value, data)
         self._training.peers.arrive(list(report))

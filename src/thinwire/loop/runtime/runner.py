@@ -134,23 +134,36 @@ class Runner:
             self.worker.before_step = before_step
         self._program(self.worker)
 
-    def advance(self, answer: Any = None) -> None:
-        """Run the program to the body's next pause; the last pause returns `answer`. May block."""
+    def advance(self, answer: Any = None, *, reads: bool = True, writes: bool = True) -> None:
+        """Run the program to the body's next pause. May block.
+
+        Args:
+            answer: what the last pause returns.
+            reads: whether the program may use the weights before the optimizer has stepped.
+            writes: whether it may change them otherwise than by the optimizer. Each of the two
+                costs a copy of the parameters that lie outside the flat vector.
+        """
         if self.own_weights is None:
-            self._advance(answer)
+            self._advance(answer, reads, writes)
         else:
             with self.own_weights():
-                self._advance(answer)
+                self._advance(answer, reads, writes)
 
-    def _advance(self, answer: Any) -> None:
+    def _advance(self, answer: Any, reads: bool, writes: bool) -> None:
         if self._fiber is None:
             self._fiber = Fiber(partial(self._program, self.worker))
-        self.body.flat.pull()
+        flat = self.body.flat
+        if reads:
+            flat.pull()
+        else:
+            flat.is_stale = True
         try:
             with self.recording_errors():
                 self._fiber.resume_anywhere(answer)
         finally:
-            self.body.flat.push()
+            if writes:
+                flat.push()
+            flat.is_stale = False
 
     @contextlib.contextmanager
     def recording_errors(self) -> Iterator[None]:

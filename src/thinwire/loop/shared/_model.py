@@ -205,16 +205,20 @@ class SharedModel:
             and all(averaging_of(loop.worker).has_caught_up() for loop in loops),
         )
 
-    def _sample(self) -> torch.Tensor:
+    def _sample(self, is_in_sync: bool = False) -> torch.Tensor:
         """Some of this rank's own weights, also while a mean is swapped in."""
         if self._swaps and self._hidden_sample is not None:
             return self._hidden_sample
         flat = self._loops[-1].flat
-        return flat.sample(flat.params_P.numel() // _SAMPLE | 1)
+        return flat.sample(flat.params_P.numel() // _SAMPLE | 1, is_in_sync)
 
-    def note_step(self) -> None:
-        """The weights are what the training has made them. Doesn't wait for an accelerator."""
-        self._after_step = self._sample()
+    def note_step(self, is_in_sync: bool = False) -> None:
+        """The weights are what the training has made them. Doesn't wait for an accelerator.
+
+        Args:
+            is_in_sync: see `Flat.sample`.
+        """
+        self._after_step = self._sample(is_in_sync)
 
     def edited(self) -> float:
         """The share of the trained weights that the script has changed since `note_step`."""

@@ -344,7 +344,7 @@ class Sharing:
         self._start_reads()
         if not always_equal(loop.method):
             if loop is self.loop:
-                self.model.note_step()
+                self.model.note_step(is_in_sync=True)
             if holds_shared_model(loop):
                 self.model.note_shared(loop.flat.params)
 
