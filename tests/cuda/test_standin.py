@@ -4,6 +4,7 @@ import copy
 import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import standin
@@ -209,6 +210,36 @@ def a_failed_kernel_is_reported_later_and_stays():
         x[index]
     raises("device-side assert", torch.cuda.synchronize)
     raises("device-side assert", x.sum)
+
+
+@check
+def a_graph_computes_only_when_it_is_replayed():
+    x, graph = torch.zeros(99, device="cuda"), torch.cuda.CUDAGraph()
+    with torch.cuda.graph(graph):
+        y = x.add_(1) * 2
+        noise = torch.rand_like(x)
+    assert not x.any()
+    graph.replay()
+    first = noise.clone()
+    graph.replay()
+    assert (y[0].item(), noise.equal(first)) == (4, False)
+
+
+@check
+def another_thread_spoils_a_capture():
+    x, event = torch.ones(1, device="cuda"), torch.cuda.Event()
+    event.record()
+
+    def capture(mode):
+        with torch.cuda.graph(torch.cuda.CUDAGraph(), capture_error_mode=mode):
+            x.add_(1)
+            with ThreadPoolExecutor(1) as pool:
+                errors.append(pool.submit(event.query).exception())
+
+    errors = []
+    capture("thread_local")
+    raises("capture|90", lambda: capture("global"))
+    assert [error is None for error in errors] == [True, False]
 
 
 def run_check(rank, size, name):
