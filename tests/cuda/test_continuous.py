@@ -116,7 +116,7 @@ def host(rank, size):
     with mock.patch.object(_gap, "_LIMIT", float("inf")):  # these ranks pull apart, and would wait
         outcomes["without waiting"] = trained("continuous", pace="equal")
     outcomes["paused"] = trained("continuous", pause_at=4, pace="equal")
-    with mock.patch.object(_steering, "choose_form", return_value=_steering.RoundForm(0.16, 0.02)):
+    with mock.patch.object(_steering, "choose_form", return_value=_steering.RoundForm(0.16, 43)):
         outcomes["thin"] = trained("continuous", pace="equal", max_steps=1000)
     outcomes["habits"] = with_habits()
     gc.collect()
@@ -148,10 +148,10 @@ def test_with_room_only_the_codes_leave_the_gpu(ranks):
         assert 0 < rank["roomy"]["to host"] < 0.6
 
 
-def test_a_gpu_selects_the_signs_and_only_their_bitmaps_leave_it(ranks):
+def test_a_gpu_selects_the_signs_and_only_their_codes_leave_it(ranks):
     first, second = (rank["thin"] for rank in ranks)
     assert (first["state"], first["change"].equal(second["change"])) == ("cuda", True)
-    assert 0 < first["to host"] < 0.3  # two bits for each weight, and a size for each block
+    assert 0 < first["to host"] < 0.025  # bytes for each weight: what the link carries
     assert first["change"].mean() == pytest.approx(-0.02 * STEPS, rel=0.1)
 
 

@@ -246,7 +246,7 @@ THIN = """
 import os, time, torch, torch.distributed as dist
 from thinwire.methods.continuous import _coded_changes, _steering
 
-_steering.choose_form = lambda **_: _steering.RoundForm(bits=0.5, density=0.08)
+_steering.choose_form = lambda **_: _steering.RoundForm(bits=0.5, height=11)
 dist.init_process_group("gloo")
 rank = dist.get_rank()
 torch.manual_seed(0)

@@ -94,7 +94,7 @@ def test_tied_frozen_and_half_weights_learn_from_all_ranks(hooked, dtype):
 
 def thin_rounds():
     """Within, rounds carry the signs of a twentieth of the weights, however fast the link is."""
-    return mock.patch.object(_steering, "choose_form", return_value=_steering.RoundForm(0.34, 0.05))
+    return mock.patch.object(_steering, "choose_form", return_value=_steering.RoundForm(0.38, 15))
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
@@ -102,7 +102,7 @@ def thin_rounds():
 def test_signs_carry_what_tied_frozen_and_half_weights_learn(dtype):
     with thin_rounds():
         script = Script(dtype=dtype).train(120, pause=0.01)
-        assert running[0].worker.under_way["stream"]._steering.form.density
+        assert running[0].worker.under_way["stream"]._steering.form.height
         tw.finish()
     one_model(script.net)
     assert loss_of(script.net.state_dict()) < 0.1

@@ -156,3 +156,14 @@ def test_only_a_small_gap_without_an_earlier_wait_is_calm(train, monkeypatch, ra
     monkeypatch.setattr(_gap.Gap, "report", lambda gap: seen.append(gap.is_calm) or report(gap))
     train(rate)
     assert (seen[0], seen[-1]) == (False, is_calm)
+
+
+def test_one_round_with_a_gap_ends_the_calm_steps():
+    gap = _gap.Gap(torch.tensor(_gap.Wait(), dtype=torch.float64))
+    for loss in 1.0, 1.1, 1.0:
+        gap.note_step(1.0, 0.0, _gap.Backward(loss))
+    gap.judge([gap.report()])
+    gap.judge([_gap.GapReport(steps=4.0)])
+    assert gap.calm_steps == 7
+    gap.judge([_gap.GapReport(gap=0.05, steps=4.0)])
+    assert (gap.calm_steps, gap.wait.is_on) == (0, False)

@@ -45,7 +45,7 @@ def train(fed, monkeypatch):
     def note_the_rest(rounds, comm, offer):
         w, model = workers[comm.rank], rounds._model
         kept_back = torch.zeros(NUMEL)
-        for (number, part, num_parts), values in rounds._rests[w.size].items():
+        for (number, part, num_parts), values in rounds._rests.vectors.items():
             places = torch.arange(NUMEL)[model.parts[number]]
             places = torch.cat(places.split(BLOCK)[part::num_parts])
             kept_back[places] += values[: len(places)]
@@ -105,7 +105,7 @@ def assert_all_arrives(ranks, shares=None, moves=MOVES):
 def test_rounds_stay_short_and_all_updates_arrive_once(train, hosts):
     ranks = train(len(hosts), 4.0, hosts=hosts)
     last = ranks[0].steps[-1]
-    assert last.form.density
+    assert last.form.height
     assert last.round == STEPS - 1
     assert last.time - ranks[0].steps[1].time < STEPS - 1.5
     assert_all_arrives(ranks)
@@ -123,17 +123,17 @@ def test_a_link_on_which_dense_rounds_would_wait_delays_no_step(train):
 
 def test_a_fast_link_keeps_four_bits_and_needs_no_further_round(train):
     ranks = train(4, 0.3)
-    assert not any(step.form.density for step in ranks[0].steps[1:])
+    assert not any(step.form.height for step in ranks[0].steps[1:])
     assert ranks[0].rest is None
 
 
 def test_latency_alone_makes_no_round_thin(train):
-    assert not any(step.form.density for step in train(3, 0.3, latency=1.0)[0].steps[1:])
+    assert not any(step.form.height for step in train(3, 0.3, latency=1.0)[0].steps[1:])
 
 
 @pytest.mark.parametrize("latency", [0.2, 0.9, 2.0])
 def test_a_round_follows_every_step_although_the_last_is_under_way(train, latency):
-    first, last = train(2, 10.0, latency=latency, fragments=16)[0].steps[1 :: STEPS - 2]
+    first, last = train(2, 10.0, latency=latency)[0].steps[1 :: STEPS - 2]
     assert last.round == STEPS - 1
     assert last.time - first.time < STEPS - 1
 
@@ -149,14 +149,14 @@ def test_weights_that_never_move_get_no_noise(train):
     moves[:, :, NUMEL // 100 :] = 0
     ranks = train(3, 10.0, moves=moves)
     assert not ranks[0].params[NUMEL // 100 :].any()
-    assert all(step.form.density for step in ranks[0].steps[10:])
+    assert all(step.form.height for step in ranks[0].steps[10:])
     assert_all_arrives(ranks, moves=moves)
 
 
 def test_a_rest_that_the_signs_have_caught_up_with_needs_no_further_round(train):
-    moves = MOVES * (1 - torch.arange(STEPS)[:, None] / 40).clamp(min=0)
+    moves = MOVES * (1 - torch.arange(STEPS)[:, None] / 36).clamp(min=0)
     first, second = train(2, 4.0, moves=moves)
-    assert first.steps[-1].form.density
+    assert first.steps[-1].form.height
     assert (first.rest, first.params.equal(second.params)) == (None, True)
     assert (first.params + moves[:2].sum(1).mean(0)).norm() < 0.1 * moves[0, 0].norm()
 
@@ -191,20 +191,20 @@ def test_a_rank_that_has_diverged_ends_the_training_and_sends_no_nan(train, monk
     assert set(merged) == {True}
 
 
-def test_the_density_follows_a_link_that_changes():
+def test_the_height_follows_a_link_that_changes():
     steering = Steering(10**6, Continuous(max_steps=1000), is_simulated=True)
 
     def forms(dense_seconds, count=8):
         steering.readings = {0: Reading(1.0, dense_seconds / DENSE_BITS), 1: Reading(1.0)}
         return [steering.choose(1.0) for _ in range(count)]
 
-    assert not forms(0.5)[-1].density
+    assert not forms(0.5)[-1].height
     assert forms(10.0)[0].bits * 10.0 / DENSE_BITS < 1
     slow = forms(100.0)[-1]
     assert 0.7 < slow.bits * 100.0 / DENSE_BITS < 1
     recovering = forms(0.5)
     assert recovering[0].bits == pytest.approx(2 * slow.bits)  # it may have been a shaper's burst
-    assert not recovering[-1].density
+    assert not recovering[-1].height
 
 
 def test_rounds_that_a_shaper_lets_through_at_once_dont_pass_for_a_fast_link():
@@ -233,4 +233,31 @@ def test_thrifty_signs_dont_fill_a_link_whose_bytes_would_slow_the_steps(bit_tim
 def test_a_busy_processor_makes_no_round_of_short_steps_thin():
     steering = Steering(10**5, Continuous(), is_simulated=False)
     steering.readings = {0: Reading(0.002, 0.03 / DENSE_BITS)}  # it has stalled for 30 ms
-    assert not steering.choose(0.002).density
+    assert not steering.choose(0.002).height
+
+
+@pytest.mark.parametrize(
+    ("step", "calm_steps", "settings", "spacing"),
+    [
+        (0.008, 0, {}, 1),
+        (0.008, 40, {}, 3),
+        (0.008, 1000, {}, 5),
+        (0.001, 1000, {}, 8),
+        (0.001, 1000, {"max_steps": 8}, 2),
+        (0.03, 1000, {}, 1),
+        (0.03, 0, {"min_steps": 4}, 4),
+    ],
+)
+def test_short_steps_share_a_round_as_far_as_the_gap_has_been_calm(
+    step, calm_steps, settings, spacing
+):
+    steering = Steering(10**5, Continuous(**settings), is_simulated=False)
+    assert steering.spacing(step, calm_steps) == spacing
+
+
+def test_a_waiting_step_doesnt_save_bytes_that_are_short_beside_the_latency():
+    steering = Steering(10**7, Continuous(), is_simulated=True)
+    steering.readings = {0: Reading(1.0, 0.5 / DENSE_BITS), 1: Reading(1.0)}
+    assert steering.choose(1.0, is_waiting=True).height
+    steering.latency = 5.0
+    assert not steering.choose(1.0, is_waiting=True).height

@@ -7,6 +7,7 @@ round thinner and not longer: it then carries only the signs of the largest entr
 
 from __future__ import annotations
 
+import bisect
 import math
 from typing import NamedTuple
 
@@ -26,14 +27,17 @@ MOST_ROUNDS = 4
 COMPILED_FROM = 1 << 14
 """Weights from which the compiled kernels pay for their loading, since rounds are frequent."""
 
-_HIGHEST_DENSITY = 0.4
-"""More signs would be those of small entries, which the common size distorts."""
+SIGN_BYTES = 64
+"""The codes of signs that share a size, which takes 4 bytes more; see `compress/_signs.py`."""
+
+LEAST_HEIGHT, MOST_HEIGHT = 3, 2**20 - 1
+"""Of a table of signs. More signs would be those of small entries, which one size distorts."""
 
 _FILL = 0.85
 """The part of its steps that a round should take. One that is a little late misses a whole step."""
 
 _WAITING_FILL = 0.25
-"""The same while the steps wait, when each byte costs time."""
+"""The same while the steps wait, when each byte costs time. A step then includes the latency."""
 
 _LONGEST_WAIT = 6.0
 """Steps that the bytes of such a round may take."""
@@ -59,12 +63,12 @@ class RoundForm(NamedTuple):
 
     Attributes:
         bits: for each weight.
-        density: the share of the weights whose signs travel, or 0 if all travel in 4 bits.
+        height: one in so many weights may send its sign, or 0 if all travel in 4 bits.
         most_rounds: so many may be under way at once. More would only queue on the link.
     """
 
     bits: float = DENSE_BITS
-    density: float = 0.0
+    height: int = 0
     most_rounds: int = 2
 
 
@@ -100,30 +104,30 @@ def choose_form(
     if not (step and bit_time):
         return RoundForm(most_rounds=MOST_ROUNDS if latency > step else 2)
     period = min_steps * step
-    seconds = _WAITING_FILL * step if least else wire_seconds(period, latency)
+    seconds = _WAITING_FILL * (step + latency) if least else wire_seconds(period, latency)
     seconds = max(seconds, least_seconds)
     bits = seconds / bit_time - headers
     if bits < SIGNS_BELOW:
         bits = min(bits, most)
-    if last is not None and last.density:
+    if last is not None and last.height:
         bits = min(bits, _GROWTH * last.bits) if last.bits < MOST_SIGN_BITS else bits / _RETURN
     if bits < (thinnest := least_bits(min_steps, max_steps, headers)):
         # Rounds get rarer then, and shouldn't be mostly headers. Two must fit into `max_steps`.
         bits = max(thinnest, min(3 * headers, AVERAGE_BITS / 2))
     bits = max(bits, least)
-    density = 0.0
+    height = 0
     if bits < SIGNS_BELOW and may_thin:
         bits = min(bits, MOST_SIGN_BITS)
-        density = density_of(bits)
+        height = height_for(bits)
     else:
         bits = DENSE_BITS
     # A further round hides the latency, and another the ranks' uneven steps.
     further = (latency + step) / max((bits + headers) * bit_time, period)
     most_rounds = min(int(1.2 + further), MOST_ROUNDS)
-    if density and bits <= AVERAGE_BITS * min_steps / max_steps:
+    if height and bits <= AVERAGE_BITS * min_steps / max_steps:
         # The steps wait for such rounds. With one at a time, the link would idle during each step.
         most_rounds = max(most_rounds, 2)
-    return RoundForm(bits, density, most_rounds)
+    return RoundForm(bits, height, most_rounds)
 
 
 def header_bits(numel: int, num_ranks: int) -> float:
@@ -172,21 +176,44 @@ def least_bits(min_steps: int, max_steps: int, headers: float) -> float:
     return max(AVERAGE_BITS * min_steps / max_steps, headers / 2)
 
 
-def bits_of(density: float) -> float:
-    """For each weight, if this share of them is sent as a sign and a coded index."""
-    return density * (math.log2(math.e / density) + 1.1 - density)
+def code_bits(height: int) -> int:
+    """Those of an entry in a table of this height: its row and its sign, or that there is none."""
+    return height.bit_length() + 1
 
 
-MOST_SIGN_BITS = bits_of(_HIGHEST_DENSITY)
+def columns_in_block(height: int) -> int:
+    """Those whose codes fit into `SIGN_BYTES`. No code crosses a word of 64 bits."""
+    return SIGN_BYTES // 8 * (64 // code_bits(height))
 
 
-def density_of(bits: float) -> float:
-    """The share of the weights whose signs take so many bits for each weight.
+def bits_of(height: int) -> float:
+    """For each weight, in a table of this height."""
+    return 8 * (SIGN_BYTES + 4) / columns_in_block(height) / height
 
-    >>> round(density_of(bits_of(0.01)), 4), density_of(4.0)
-    (0.01, 0.4)
+
+MOST_SIGN_BITS = bits_of(LEAST_HEIGHT)
+
+
+def _ladder() -> list[int]:
+    """Eight heights for each doubling, without those that take more bits than a lower one. Ranks
+    that have measured about the same then have equal tables, which are decoded at once."""
+    heights = [LEAST_HEIGHT]
+    while (height := heights[-1]) < MOST_HEIGHT:
+        while bits_of(height) >= bits_of(heights[-1]):
+            height += 1 << max((height + 1).bit_length() - 4, 0)
+        heights.append(height)
+    return heights
+
+
+_HEIGHTS = _ladder()
+
+
+def height_for(bits: float) -> int:
+    """That of the table whose signs take about so many bits for each weight.
+
+    >>> [height_for(bits) for bits in (4.0, 0.5, 0.05)]
+    [3, 11, 191]
     """
-    density = _HIGHEST_DENSITY
-    for _ in range(6):  # an entry's cost changes only with the density's logarithm
-        density = min(density * bits / bits_of(density), _HIGHEST_DENSITY)
-    return density
+    index = bisect.bisect(_HEIGHTS, -bits, key=lambda height: -bits_of(height))
+    nearest = _HEIGHTS[max(index - 1, 0) : index + 1]
+    return min(nearest, key=lambda height: abs(bits_of(height) - bits))

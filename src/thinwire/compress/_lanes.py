@@ -18,7 +18,7 @@ LANES = 64
 
 _FLOAT, _INT, _WORD = ir.FloatType(), ir.IntType(32), ir.IntType(LANES)
 _FLOATS, _INTS = ir.VectorType(_FLOAT, LANES), ir.VectorType(_INT, LANES)
-_BITS, _BYTES = ir.VectorType(ir.IntType(1), LANES), ir.VectorType(ir.IntType(8), LANES)
+_BYTES = ir.VectorType(ir.IntType(8), LANES)
 _MAGNITUDE = 0x7FFFFFFF
 """All bits of a float32 but its sign. As integers, magnitudes are in the same order, NaN last."""
 
@@ -77,40 +77,6 @@ def add_lanes(_, memory, grad, scale, out, at, threshold):
 
 
 @_in_place
-def lanes_from(_, values, at, limit):
-    """Two uint64 for the `LANES` float32 from `at` on, which must be there: a bit for each one that
-    is at least `limit`, and a bit for each one that is at most `-limit`."""
-    words = types.UniTuple(types.uint64, 2)
-
-    def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-        lanes = builder.load(_lanes_in(context, builder, signature, args, _FLOATS), align=4)
-        limits = _spread(builder, args[2])
-        above = builder.fcmp_ordered(">=", lanes, limits)
-        below = builder.fcmp_ordered("<=", lanes, builder.fneg(limits))
-        masks = [builder.bitcast(mask, _WORD) for mask in (above, below)]
-        return context.make_tuple(builder, words, masks)
-
-    return words(values, types.uint64, types.float32), generate
-
-
-@_in_place
-def add_signed_lanes(_, values, at, positive, negative, size):
-    """`values = values + positive · size − negative · size` for the `LANES` float32 from `at` on,
-    which must be there. `positive` and `negative` are uint64, with a bit for each lane."""
-
-    def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-        sizes = _spread(builder, args[4])
-        zeros = builder.fmul(sizes, ir.Constant(_FLOATS, None))  # or NaN, as in torch
-        added, taken = (builder.select(builder.bitcast(x, _BITS), sizes, zeros) for x in args[2:4])
-        place = _lanes_in(context, builder, signature, args, _FLOATS)
-        total = builder.fsub(builder.fadd(builder.load(place, align=4), added), taken)
-        builder.store(total, place, align=4)
-        return context.get_dummy_value()
-
-    return types.void(values, types.uint64, types.uint64, types.uint64, types.float32), generate
-
-
-@_in_place
 def add_e3m0_lanes(_, values, at, codes, start, scale):
     """Add what the bytes of `codes` from `start` on stand for to the `LANES` float32 from `at` on.
     Both must be there. See `few_bits.from_e3m0`."""
@@ -134,27 +100,6 @@ def add_e3m0_lanes(_, values, at, codes, start, scale):
         return context.get_dummy_value()
 
     return types.void(values, types.uint64, codes, types.uint64, types.float32), generate
-
-
-@_in_place
-def nonzero_lanes(_, data, at):
-    """A uint64 with a bit for each of the `LANES` bytes from `at` on, which must be there."""
-
-    def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-        lanes = builder.load(_lanes_in(context, builder, signature, args, _BYTES), align=1)
-        return builder.bitcast(builder.icmp_unsigned("!=", lanes, ir.Constant(_BYTES, None)), _WORD)
-
-    return types.uint64(data, types.uint64), generate
-
-
-@_in_place
-def count_bits(_, word):
-    """The number of bits that are set in a uint64, as int64."""
-
-    def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-        return builder.ctpop(args[0])
-
-    return types.int64(types.uint64), generate
 
 
 @_in_place

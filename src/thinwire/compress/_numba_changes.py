@@ -1,12 +1,12 @@
-"""Compiled loops of `continuous`. `changes.py` and `_sign_code.py` have the same without numba.
+"""Compiled loops of `continuous` for a CPU. `changes.py` and `_signs.py` have the same in torch.
 
-An offer and a merge each cross the memory once. They work on a chunk at a time, which stays in the
-cache while all terms are added to it. Nothing is fused or reordered unless a signature says so, and
-no instruction is special to one processor, so all give the same bits.
+An offer, and a merge in 4 bits, each cross the memory once. They work on a chunk at a time, which
+stays in the cache while all terms are added to it. Nothing is fused or reordered unless a signature
+says so, and no instruction is special to one processor, so all give the same bits.
 
 The callers check all lengths. Weights and gradients come as their 16-bit words, with their type's
-place in `changes.DTYPES`. The *terms* are `changes.MOST_TERMS` pairs of bits and scales, of which
-the last may be empty.
+place in `changes.DTYPES`. The *terms* are `changes.MOST_TERMS` pairs of arrays, of which the last
+may be empty. An empty `theta` stands for zeros.
 """
 
 from __future__ import annotations
@@ -16,22 +16,17 @@ from typing import Any
 import numba
 import numpy as np
 
-from thinwire.compress import _sign_code
+from thinwire._base.thin_rounds import SIGN_BYTES
 from thinwire.compress._lanes import (
     LANES,
     add_e3m0_lanes,
-    add_signed_lanes,
-    count_bits,
-    lanes_from,
     load_word,
-    nonzero_lanes,
     prefetch,
     store_word,
     words_at,
 )
-from thinwire.compress._numba_rounds import _MAGNITUDE, _compiled, _count_from, _threshold, to_e3m0
-from thinwire.compress._sign_code import MOST_BITS, SEGMENT
-from thinwire.compress._signs import GROUP, OVERSHOOT, SIGN_BYTES, TINY
+from thinwire.compress._numba_rounds import _MAGNITUDE, _compiled, to_e3m0
+from thinwire.compress._signs import LEAST_SIZE, OVERSHOOT
 from thinwire.compress.changes import MOST_TERMS
 from thinwire.compress.few_bits import BLOCK
 
@@ -40,12 +35,11 @@ _FLOAT32, _BFLOAT16 = 0, 1
 _CHUNK = 4 * BLOCK
 
 _LINE = 16
-"""Float32 in a line of the cache. A sample with a shorter stride reads all the memory anyway."""
+"""Float32 in a line of the cache."""
 
 _INFINITY = 255 << 23
 
 _TERMS = f"UniTuple(Tuple((uint8[:, ::1], float32[::1])), {MOST_TERMS})"
-_DIFFERENCE = f"uint16[::1], int64, float32[::1], {_TERMS}"
 
 
 def _borrowing(signature: str) -> Any:
@@ -107,13 +101,12 @@ def _read(words, dtype, start, out):
             out[i] = _from_float16(halves[i])
 
 
-@_borrowing("void(uint16[::1], int64, int64)")
-def _fetch_next(words, dtype, start):
-    """Begin to load the chunk after that at `start`. The processor wouldn't, since the vectors take
-    turns, and each turn would wait for the memory."""
+@_borrowing("void(uint16[::1], int64, int64, int64)")
+def _fetch(words, dtype, start, count):
+    """Begin to load so many values. The processor wouldn't, since the vectors take turns, and each
+    turn would wait for the memory."""
     width = 2 if dtype == _FLOAT32 else 1
-    first = width * (start + _CHUNK)
-    for at in range(first, min(first + width * _CHUNK, words.size), 2 * _LINE):
+    for at in range(width * start, min(width * (start + count), words.size), 2 * _LINE):
         prefetch(words, at)
 
 
@@ -133,7 +126,7 @@ def _add_to(words, dtype, start, change):
             halves[i] = _to_float16(_from_float16(halves[i]) + change[i])
 
 
-# Terms.
+# Changes in 4 bits.
 
 
 @_borrowing(f"void(float32[::1], int64, {_TERMS}, int64, int64, float32)")
@@ -148,14 +141,8 @@ def _add_terms(chunk, start, terms, first, stop, factor):
             at = block * BLOCK - start
             for line in range(0, width, 4 * _LINE):
                 prefetch(bits, row + _CHUNK // BLOCK * width + line)
-            if width == SIGN_BYTES:
-                for lane in range(0, BLOCK, LANES):
-                    positive = load_word(bits, row + lane // 8)
-                    negative = load_word(bits, row + (BLOCK + lane) // 8)
-                    add_signed_lanes(chunk, at + lane, positive, negative, scale)
-            else:
-                for lane in range(0, BLOCK, LANES):
-                    add_e3m0_lanes(chunk, at + lane, bits, row + lane // 2, scale)
+            for lane in range(0, BLOCK, LANES):
+                add_e3m0_lanes(chunk, at + lane, bits, row + lane // 2, scale)
 
 
 @_compiled("float64(float32[::1], float32[::1])", "reassoc")
@@ -173,7 +160,7 @@ def _dot_with_part(part, dtype, start, chunk, spare):
     if first >= stop:
         return 0.0
     words = words_at(part[2], (part[1] - part[0]) * (2 if dtype == _FLOAT32 else 1))
-    _fetch_next(words, dtype, first - part[0])
+    _fetch(words, dtype, first - part[0] + _CHUNK, _CHUNK)
     _read(words, dtype, first - part[0], spare[: stop - first])
     return _dot(spare[: stop - first], chunk[first - start :])
 
@@ -187,11 +174,11 @@ def _merge(theta, terms, num_added, x, x_dtype, grad, grad_dtype, chunk, spare):
     part = 0
     for start in range(0, theta.size, _CHUNK):
         common = theta[start : start + _CHUNK]
-        _fetch_next(theta.view(np.uint16), _FLOAT32, start)
+        _fetch(theta.view(np.uint16), _FLOAT32, start + _CHUNK, _CHUNK)
         for i in range(_CHUNK):
             chunk[i] = 0
         _add_terms(chunk, start, terms, 0, num_added, np.float32(1))
-        _fetch_next(x, x_dtype, start)
+        _fetch(x, x_dtype, start + _CHUNK, _CHUNK)
         for i in range(common.size):
             common[i] += chunk[i]
         if x.size:
@@ -214,322 +201,280 @@ def merge(theta, terms, num_added, x, x_dtype, grad, grad_dtype):
     return _merge(theta, terms, num_added, x, x_dtype, grad, grad_dtype, chunk, spare)
 
 
-# Offers. Each codes `x − theta − Σ terms`, where an empty `theta` stands for zeros.
-
-
 @_borrowing("int64(uint16[::1], int64)")
 def _length(words, dtype):
     return words.size // 2 if dtype == _FLOAT32 else words.size
 
 
-@_borrowing(f"int64({_DIFFERENCE}, int64, float32[::1])")
-def _difference(x, dtype, theta, terms, start, chunk):
-    """Write the chunk at `start`, with zeros behind the vector's end. Returns its length."""
-    count = min(_CHUNK, _length(x, dtype) - start)
-    _fetch_next(x, dtype, start)
-    _read(x, dtype, start, chunk[:count])
+@_borrowing("void(uint16[::1], int64, float32[::1], int64, float32[::1])")
+def _difference(x, dtype, theta, start, out):
+    """Write `x − theta` from `start` on, with zeros behind the vectors' end."""
+    count = max(min(out.size, _length(x, dtype) - start), 0)
+    _read(x, dtype, start, out[:count])
     common = theta[start : start + count]
     for i in range(common.size):
-        chunk[i] -= common[i]
-    _fetch_next(theta.view(np.uint16), _FLOAT32, start)
-    _add_terms(chunk, start, terms, 0, MOST_TERMS, np.float32(-1))
-    for i in range(count, _CHUNK):
-        chunk[i] = 0
-    return count
+        out[i] -= common[i]
+    for i in range(count, out.size):
+        out[i] = 0
 
 
-@_compiled(f"void({_DIFFERENCE}, int64, float32[::1])")
-def _far_apart(x, dtype, theta, terms, stride, sample):
-    """Write every `stride`-th difference, without reading the others."""
-    floats = x[: x.size // 2 * 2].view(np.float32)
-    for i in range(sample.size):
-        at = i * stride
-        if dtype == _FLOAT32:
-            sample[i] = floats[at]
-        else:
-            sample[i] = _from_bfloat16(x[at]) if dtype == _BFLOAT16 else _from_float16(x[at])
-        if theta.size:
-            sample[i] -= theta[at]
-    for bits, scales in terms:
-        for i in range(sample.size if scales.size else 0):
-            block, inside = divmod(i * stride, BLOCK)
-            if bits.shape[1] == SIGN_BYTES:
-                positive = np.int64(bits[block, inside // 8]) >> inside % 8 & 1
-                negative = np.int64(bits[block, (BLOCK + inside) // 8]) >> inside % 8 & 1
-                level = np.float32(positive - negative)
-            else:
-                code = np.int64(bits[block, inside // 2]) >> inside % 2 * 4
-                size = np.float32((1 << (code & 7)) / 128 if code & 7 else 0)
-                level = -size if code & 8 else size
-            sample[i] -= level * scales[block]
-
-
-@_compiled("float64(float32[::1], float32)", "reassoc")
-def _sum_from(values, limit):
-    """Of the sizes that aren't below the limit, NaN included."""
-    total = 0.0
-    for i in range(values.size):
-        size = abs(values[i])
-        total += np.float32(0) if size < limit else size
-    return total
-
-
-@_compiled("int32(int32[::1], int32)")
-def _least_from(sizes, limit):
-    least = _MAGNITUDE
-    for i in range(sizes.size):
-        least = min(least, sizes[i] if sizes[i] >= limit else _MAGNITUDE)
-    return least
-
-
-@_compiled("int64(int32[::1], int32, int64)")
-def _place_of(sizes, size, number):
-    """Where this size occurs for the `number`-th time, or 0."""
-    for start in range(0, sizes.size if number else 0, BLOCK):
-        block = sizes[start : start + BLOCK]
-        count = _count_from(block, size) - _count_from(block, size + 1)
-        if count >= number:
-            for i in range(block.size):
-                number -= block[i] == size
-                if not number:
-                    return start + i
-        number -= count
-    return 0
-
-
-@_compiled("float32(float32)")
-def _next_float(value):
-    return np.int32(np.float32(value).view(np.int32) + 1).view(np.float32)
-
-
-@_compiled(f"Tuple((float32, int64, int64))({_DIFFERENCE}, int64, int64, float64)")
-def threshold(x, dtype, theta, terms, stride, num_top, overshoot):
-    """The threshold of a sample, the place from which on an entry must exceed it, and the number of
-    the sample's largest that reach it. `_signs._limits` has the reasons."""
-    length = _length(x, dtype)
-    sizes = np.empty(-(-length // stride), np.float32)
-    if stride > _LINE:
-        _far_apart(x, dtype, theta, terms, stride, sizes)
-    else:
-        chunk = np.empty(_CHUNK, np.float32)
-        for start in range(0, length, _CHUNK):
-            count = _difference(x, dtype, theta, terms, start, chunk)
-            sampled = sizes[-(-start // stride) : -(-(start + count) // stride)]
-            source = chunk[-start % stride :]
-            for i in range(sampled.size):
-                sampled[i] = source[np.uint64(i * stride)]
-    ordered = sizes.view(np.int32)
-    for i in range(ordered.size):
-        ordered[i] = min(np.int32(ordered[i] & _MAGNITUDE), np.int32(_INFINITY))
-    limit = _least_from(ordered, _threshold(ordered, num_top, 0)[0])
-    size = np.int32(limit).view(np.float32)
-    num_above = _count_from(ordered, limit + 1)
-    num_ties = num_top - num_above
-    total = _sum_from(sizes, _next_float(size)) + num_ties * np.float64(size)
-    mean = total / max(num_top if limit else num_above, 1)
-    least = max(np.float32(overshoot / 2 * mean), np.float32(TINY))
-    if least > size:
-        size = least
-        limit = np.float32(least).view(np.int32)
-        num_above = _count_from(ordered, limit + 1)
-        num_ties = _count_from(ordered, limit) - num_above
-    last = _place_of(ordered, limit, num_ties)
-    return size, last * stride // 8 * 8 + 8, num_above + num_ties
-
-
-@_compiled(f"int64({_DIFFERENCE}, float32, int64, uint8[::1], float32[::1])")
-def code_signs(x, dtype, theta, terms, limit, ties_end, bits, scales):
-    """Write the bitmaps and each block's size. Returns the number of entries."""
-    chunk = np.empty(_CHUNK, np.float32)
-    above = _next_float(limit)
-    totals = np.zeros(-(-_length(x, dtype) // GROUP), np.float64)
-    counts = np.zeros(totals.size, np.int64)
-    for start in range(0, _length(x, dtype), _CHUNK):
-        num_kept = 0
-        count = _difference(x, dtype, theta, terms, start, chunk)
-        num_early = min(max(ties_end - start, 0), count)
-        total = _sum_from(chunk[:num_early], limit) + _sum_from(chunk[num_early:count], above)
-        for at in range(0, count + -count % BLOCK, LANES):
-            positive, negative = lanes_from(chunk, at, limit if at + LANES <= num_early else above)
-            if at < num_early < at + LANES:
-                early = (np.uint64(1) << np.uint64(num_early - at)) - np.uint64(1)
-                ties = lanes_from(chunk, at, limit)
-                positive |= ties[0] & early
-                negative |= ties[1] & early
-            place = (start + at) // BLOCK * SIGN_BYTES + at % BLOCK // 8
-            store_word(bits, place, positive)
-            store_word(bits, place + BLOCK // 8, negative)
-            num_kept += count_bits(positive | negative)
-        totals[start // GROUP] += total
-        counts[start // GROUP] += num_kept
-    common = OVERSHOOT * (totals.sum() / max(counts.sum(), 1))
-    for group in range(totals.size):
-        mean = totals[group] / max(counts[group], 1)
-        first = group * (GROUP // BLOCK)
-        scales[first : first + GROUP // BLOCK] = OVERSHOOT * mean if mean > common else common
-    return counts.sum()
-
-
-@_compiled(f"void({_DIFFERENCE}, uint8[::1], float32[::1])")
+@_compiled(f"void(uint16[::1], int64, float32[::1], {_TERMS}, uint8[::1], float32[::1])")
 def code_e3m0(x, dtype, theta, terms, codes, scales):
-    """Write the codes in 4 bits, for whole blocks."""
+    """Write the codes of `x − theta − Σ terms`, for whole blocks."""
     chunk = np.empty(_CHUNK, np.float32)
     for start in range(0, _length(x, dtype), _CHUNK):
-        _difference(x, dtype, theta, terms, start, chunk)
+        _fetch(x, dtype, start + _CHUNK, _CHUNK)
+        _difference(x, dtype, theta, start, chunk)
+        _fetch(theta.view(np.uint16), _FLOAT32, start + _CHUNK, _CHUNK)
+        _add_terms(chunk, start, terms, 0, MOST_TERMS, np.float32(-1))
         own_scales = scales[start // BLOCK : (start + _CHUNK) // BLOCK]
         to_e3m0(chunk, BLOCK, codes[start // 2 :], own_scales)
 
 
-# The code of signs; see `_sign_code.py`. An *entry* is twice its place in the segment, plus 1 if it
-# is negative. *Flags* are bits that have a byte each, so that plain loops over them are vectorised.
+# Signs. A table's *layout* is the bits of its codes, its width, its part and the number of parts.
 
-_LENGTH = SEGMENT * BLOCK
+_LAYOUT = "int64, int64, int64, int64"
 
-_rice_parameter = _compiled("int64(int64, int64)")(_sign_code.rice_parameter)
+_WORDS = SIGN_BYTES // 8
 
+_COLUMNS = 2048
+"""About so many are searched at once. Their largest entries then stay in the cache."""
 
-def _entries_of(positive: int, negative: int) -> list[int]:
-    places = [place for place in range(4) if (positive | negative) >> place & 1]
-    return [2 * place + (negative >> place & 1) for place in places] + [0] * (4 - len(places))
-
-
-_ENTRIES = np.array([_entries_of(i & 15, i >> 4) for i in range(256)], "<u2").view("<u8").ravel()
-"""The entries of four weights in one word, by four positive and four negative bits."""
-
-_NEXT_FOUR = np.uint64(0x0008_0008_0008_0008)
-"""Moves the entries of such a word on by four places."""
-
-_FLAGS = np.unpackbits(np.arange(256, dtype=np.uint8), bitorder="little").view("<u8")
-"""The eight flags of each byte."""
+_SPAN = 256
+"""Weights for which a merge notes where their gradient lies."""
 
 
-@_borrowing("int64(uint16[::1], int64, int64, uint64, uint64)")
-def _append_entries(entries, count, place, positive, negative):
-    """Write the entries of 64 weights, and up to four more. Returns the new count. A loop over the
-    set bits would end with a mispredicted branch."""
-    offset = np.uint64(place // 4) * _NEXT_FOUR
-    nibble = np.uint64(15)
-    for _ in range(LANES // 4):
-        four = positive & nibble | (negative & nibble) << np.uint64(4)
-        store_word(entries, count, _ENTRIES[four] + offset)
-        count += count_bits(four)
-        offset += _NEXT_FOUR
-        positive >>= np.uint64(4)
-        negative >>= np.uint64(4)
-    return count
+@_borrowing("int64(int64, int64, int64)")
+def _in_vector(place, part, num_parts):
+    """Where a place of a part is in the whole vector."""
+    return place + (place // BLOCK * (num_parts - 1) + part) * BLOCK
 
 
-@_compiled("void(uint8[::1], int64, uint8[::1])")
-def _to_bits(flags, count, out):
-    """Write whole words of bits, for which both arrays have room."""
-    for at in range(0, count, LANES):
-        store_word(out, at // 8, nonzero_lanes(flags, at))
+@_borrowing(f"void(uint8[::1], int64, {_LAYOUT}, int64, int32[::1], float32[::1])")
+def _decode(bits, block, code_bits, width, part, num_parts, count, places, signs):
+    """Write a block's places and signs. Any bytes give places below `count`."""
+    for lane in range(64 // code_bits):
+        codes = places[lane * _WORDS :]
+        for number in range(_WORDS):
+            word = np.int64(load_word(bits, 8 * number))
+            codes[number] = word << lane * code_bits >> 64 - code_bits
+    first, num_beyond = np.int32(block * places.size - width), 0
+    for i in range(places.size):
+        signs[i] = np.float32(np.int32(min(max(places[i], np.int32(-1)), np.int32(1))))
+        place = np.int32(np.int32(abs(places[i])) * np.int32(width) + first + np.int32(i))
+        others = np.int32((place // BLOCK) * np.int32(num_parts - 1) + np.int32(part))
+        place = np.int32(place + others * BLOCK)
+        places[i] = np.int32(place + np.int32(count)) if place < 0 else place
+        num_beyond += np.uint32(places[i]) >= np.uint32(count)
+    for i in range(places.size if num_beyond else 0):
+        places[i] %= count
 
 
-@_compiled("int64(uint8[::1], uint8[::1])")
-def pack_signs(bits, code):
-    """Write the code, and up to eight bytes more. Returns its length. No entry has both signs."""
-    entries = np.empty(_LENGTH + 4, np.uint16)
-    gaps = np.empty(_LENGTH, np.uint16)
-    flags = np.empty(MOST_BITS * _LENGTH + LANES, np.uint8)
-    at = 0
-    for first in range(0, bits.size, SEGMENT * SIGN_BYTES):
-        length = min(_LENGTH, (bits.size - first) // SIGN_BYTES * BLOCK)
-        count = 0
-        for place in range(0, length, LANES):
-            word = first + place // BLOCK * SIGN_BYTES + place % BLOCK // 8
-            positive, negative = load_word(bits, word), load_word(bits, word + BLOCK // 8)
-            count = _append_entries(entries, count, place, positive & ~negative, negative)
-        code[at], code[at + 1] = count & 255, count >> 8
-        at += 2
-        if not count:
-            continue
-        parameter = _rice_parameter(count, length)
-        gaps[0] = entries[0] >> 1
-        for i in range(count - 1):
-            gaps[i + 1] = (entries[i + 1] >> 1) - (entries[i] >> 1) - 1
-        for i in range(count + (length - count >> parameter)):
-            flags[i] = 0
-        end = 0
-        for i in range(count):
-            end += (np.int64(gaps[i]) >> parameter) + 1
-            flags[np.uint64(end - 1)] = 1
-        for plane in range(parameter + 1):
-            source, mask = (gaps, 1 << plane) if plane < parameter else (entries, 1)
-            target = flags[end:]
-            for i in range(count):
-                target[i] = np.uint16(source[i] & mask) != 0
-            end += count
-        store_word(flags, end, 0)
-        _to_bits(flags, end, code[at:])
-        at += (end + 7) // 8
-    return at
+@_compiled("Tuple((int32[::1], float32[::1]))(uint8[:, ::1], float32[::1], int64, int64, int64)")
+def entries(bits, scales, code_bits, width, length):
+    """A table's places in its part, and their values."""
+    places = np.empty((len(bits), _WORDS * (64 // code_bits)), np.int32)
+    values = np.empty(places.shape, np.float32)
+    for block in range(len(bits)):
+        own_values = values[block]
+        _decode(bits[block], block, code_bits, width, 0, 1, length, places[block], own_values)
+        for i in range(own_values.size):
+            own_values[i] *= scales[block]
+    return places.ravel()[:width], values.ravel()[:width]
 
 
-@_compiled("int64(uint8[::1], int64, int64, uint16[::1])")
-def _find_ones(code, count, length, ones):
-    """Write at least the first `count` set bits as entries, if the first `length` have so many."""
-    found = 0
-    for at in range(0, min(code.size, length // 8), 8):
-        word = np.uint64(0)
-        if at + 8 <= code.size:
-            word = load_word(code, at)
+@_borrowing("void(uint16[::1], int64, int32[::1], float32[::1])")
+def _add_at(words, dtype, places, values):
+    """As `index_add_`, which takes the values in the weights' type."""
+    if dtype == _FLOAT32:
+        floats = words.view(np.float32)
+        for i in range(values.size):
+            floats[np.uint64(places[i])] += values[i]
+    elif dtype == _BFLOAT16:
+        for i in range(values.size):
+            at, value = np.uint64(places[i]), _from_bfloat16(_to_bfloat16(values[i]))
+            words[at] = _to_bfloat16(_from_bfloat16(words[at]) + value)
+    else:
+        for i in range(values.size):
+            at, value = np.uint64(places[i]), _from_float16(_to_float16(values[i]))
+            words[at] = _to_float16(_from_float16(words[at]) + value)
+
+
+@_borrowing("void(int64[:, ::1], int64, int64[::1], int32[::1], int64, int64[::1])")
+def _find(grad, size, bases, places, nowhere, addresses):
+    """Write the addresses of a gradient's values, which have so many bytes, and begin to load them.
+    `bases` has that of place 0 for each span that lies in one part, and otherwise 0."""
+    for i in range(places.size):
+        place = np.int64(places[i])
+        address = bases[np.uint64(place) // np.uint64(_SPAN)]
+        if address:
+            address += size * place
         else:
-            for i in range(code.size - at):
-                word |= np.uint64(code[at + i]) << np.uint64(8 * i)
-        found = _append_entries(ones, found, 8 * at, word, np.uint64(0))
-        if found >= count:
-            break
-    return found
+            address = nowhere
+            for first, stop, start in grad:
+                if first <= place < stop:
+                    address = start + size * (place - first)
+                    break
+        addresses[i] = address
+        prefetch(words_at(address, 1), 0)
 
 
-@_compiled("boolean(uint8[::1], uint8[::1])")
-def unpack_signs(code, bits):
-    """Write the bitmaps over zeros. False if the bytes, which may be any, are no code of them."""
-    ones = np.empty(_LENGTH + 4, np.uint16)
-    remainders = np.empty(_LENGTH, np.uint16)
-    places = np.empty(_LENGTH, np.uint32)
-    flags = np.empty(MOST_BITS * _LENGTH, np.uint8)
-    is_set = np.empty(2 * _LENGTH, np.uint8)
-    for first in range(0, bits.size, SEGMENT * SIGN_BYTES):
-        length = min(_LENGTH, (bits.size - first) // SIGN_BYTES * BLOCK)
-        if code.size < 2:
-            return False
-        count = np.int64(code[0]) | np.int64(code[1]) << 8
-        code = code[2:]
-        if not count:
-            continue
-        if _find_ones(code, count, length, ones) < count:
-            return False
-        parameter = _rice_parameter(count, length)
-        start = np.int64(ones[count - 1]) // 2 + 1
-        nbytes = (start + (parameter + 1) * count + 7) // 8
-        if nbytes > code.size:
-            return False
-        for i in range(start // 8, nbytes):
-            store_word(flags, 8 * i, _FLAGS[code[np.uint64(i)]])
+@_borrowing("void(int64[::1], int64, float32[::1])")
+def _read_at(addresses, dtype, out):
+    for i in range(out.size):
+        if dtype == _FLOAT32:
+            out[i] = words_at(addresses[i], 2).view(np.float32)[0]
+        elif dtype == _BFLOAT16:
+            out[i] = _from_bfloat16(words_at(addresses[i], 1)[0])
+        else:
+            out[i] = _from_float16(words_at(addresses[i], 1)[0])
+
+
+_TABLES = "uint8[:, :, ::1], float32[:, ::1], float32[:, ::1], int64, int64, int64[::1], int64"
+_VECTORS = "float32[::1], uint16[::1], int64, int64[:, ::1], int64"
+_ROOM = "int64[::1], int32[:, :, ::1], float32[:, :, ::1], int64[:, :, ::1], float32[:, ::1]"
+
+
+@_borrowing(f"float64({_TABLES}, {_VECTORS}, {_ROOM})")
+def _add_signs(
+    bits, theta_scales, x_scales, code_bits, width, parts, num_parts,
+    theta, x, x_dtype, grad, grad_dtype,
+    bases, places, signs, addresses, spare,
+):  # fmt: skip
+    values, gradient, nowhere = spare[0], spare[1], spare[2].ctypes.data
+    x_width, product = 2 if x_dtype == _FLOAT32 else 1, 0.0
+    # A block is decoded one turn before it is added, so that its weights are loaded meanwhile.
+    for block in range(bits.shape[1] + 1):
+        new, old = block % 2, 1 - block % 2
+        for table in range(len(bits) if block < bits.shape[1] else 0):
+            at = places[new, table]
+            layout = code_bits, width, parts[table], num_parts
+            _decode(bits[table, block], block, *layout, theta.size, at, signs[new, table])
+            for i in range(at.size):
+                prefetch(theta, at[i])
+                prefetch(x, x_width * at[i])
+            if len(grad):
+                size = 4 if grad_dtype == _FLOAT32 else 2
+                _find(grad, size, bases, at, nowhere, addresses[new, table])
+        for table in range(len(bits) if block else 0):
+            at, own_signs = places[old, table], signs[old, table]
+            if table < len(theta_scales):
+                for i in range(at.size):
+                    values[i] = own_signs[i] * theta_scales[table, block - 1]
+                _add_at(theta.view(np.uint16), _FLOAT32, at, values)
+            if x.size:
+                for i in range(at.size):
+                    values[i] = own_signs[i] * x_scales[table, block - 1]
+                _add_at(x, x_dtype, at, values)
+            if len(grad):
+                _read_at(addresses[old, table], grad_dtype, gradient)
+                product += _dot(gradient, values)
+    return product
+
+
+@_compiled(f"float64({_TABLES}, {_VECTORS})")
+def add_signs(
+    bits, theta_scales, x_scales, code_bits, width, parts, num_parts,
+    theta, x, x_dtype, grad, grad_dtype,
+):  # fmt: skip
+    """Add the first tables to `theta` and all to `x`, each with its sizes. Returns the product of
+    `grad`, which is a `Scattered.table`, and what `x` has got. Both may be empty."""
+    bases = np.zeros(theta.size // _SPAN + 1, np.int64)
+    for first, stop, start in grad:
+        base = start - (4 if grad_dtype == _FLOAT32 else 2) * first
+        bases[max(-(-first // _SPAN), 0) : max(stop // _SPAN, 0)] = base
+    shape = 2, len(bits), _WORDS * (64 // code_bits)
+    return _add_signs(
+        bits, theta_scales, x_scales, code_bits, width, parts, num_parts,
+        theta, x, x_dtype, grad, grad_dtype,
+        bases, np.empty(shape, np.int32), np.empty(shape, np.float32), np.empty(shape, np.int64),
+        np.zeros((3, shape[2]), np.float32),
+    )  # fmt: skip
+
+
+@_borrowing("void(float32[::1], int64, int32[::1], float32[::1])")
+def _take_entries(row, start, places, values):
+    """Subtract the entries of another table of the same part from a row that begins at `start`.
+    Neighbouring places are neighbouring columns there too."""
+    done = 0
+    while done < row.size:
+        column = (start + done) % places.size
+        count = min(row.size - done, places.size - column)
+        target, first = row[done : done + count], np.int32(start + done)
+        own_places, own_values = places[column:], values[column:]
         for i in range(count):
-            remainders[i] = 0
-        for plane in range(parameter):
-            source = flags[start + plane * count :]
-            weight = np.uint16(1 << plane)
-            for i in range(count):
-                remainders[i] |= source[i] * weight
-        skipped = 0
-        for i in range(count):
-            skipped += np.int64(remainders[i])
-            remainders[i] = skipped
-        is_negative = flags[start + parameter * count :]
-        weight = np.uint32(1 << parameter)
-        if (start - count << parameter) + skipped + count > length:
-            return False
-        for i in range(count):
-            place = np.uint32(np.uint32((ones[i] >> 1) - i) * weight + remainders[i] + i)
-            places[i] = place + (place & -BLOCK) + is_negative[i] * BLOCK
-        for i in range(2 * length):
-            is_set[i] = 0
-        for i in range(count):
-            is_set[places[i]] = 1
-        _to_bits(is_set, 2 * length, bits[first:])
-        code = code[nbytes:]
-    return code.size == 0
+            target[i] -= own_values[i] if own_places[i] == np.int32(first + i) else np.float32(0)
+        done += count
+
+
+@_borrowing("void(uint32[::1], int32, uint32[::1], int32[::1])")
+def _keep_larger(row, number, keys, rows):
+    """A *key* is a float's magnitude, and then a bit that is set unless the float is negative."""
+    for i in range(row.size):
+        key = np.uint32(np.uint32(row[i] << 1) | np.uint32(np.uint32(~row[i]) >> 31))
+        is_larger = key > keys[i]
+        keys[i] = key if is_larger else keys[i]
+        rows[i] = number if is_larger else rows[i]
+
+
+@_compiled("float32(uint32[::1], int32[::1], int64, uint8[::1], float32[::1])", "reassoc")
+def _write_block(keys, rows, code_bits, bits, sizes):
+    """Write a block's codes, and return its size."""
+    total = 0.0
+    for i in range(keys.size):
+        sizes[i] = np.uint32(keys[i] >> 1).view(np.float32)
+        total += sizes[i]
+    least = np.float32(total * (LEAST_SIZE / keys.size))
+    total, count, mask = 0.0, 0, np.int32((1 << code_bits) - 1)
+    for i in range(keys.size):
+        is_kept = sizes[i] > least
+        total += sizes[i] * np.float32(is_kept)
+        count += is_kept
+        code = rows[i] if keys[i] & 1 else np.int32(-rows[i])
+        rows[i] = code & mask if is_kept else 0
+    num_codes = 64 // code_bits
+    for number in range(_WORDS):
+        word = 0
+        for lane in range(num_codes):
+            word |= np.int64(rows[np.uint64(lane * _WORDS + number)]) << 64 - code_bits * (lane + 1)
+        store_word(bits, 8 * number, word)
+    return np.float32(total * OVERSHOOT / max(count, 1))
+
+
+_DIFFERENCE = "uint16[::1], int64, float32[::1]"
+_SENT = f"UniTuple(Tuple((int32[::1], float32[::1])), {MOST_TERMS})"
+
+
+@_compiled(f"void({_DIFFERENCE}, {_SENT}, {_LAYOUT}, int64, uint8[:, ::1], float32[::1])")
+def code_signs(x, dtype, theta, sent, code_bits, width, part, num_parts, height, bits, scales):
+    """Write the table of `x − theta − Σ sent`. The terms have places in the part, and values."""
+    block_columns = _WORDS * (64 // code_bits)
+    num_columns = _COLUMNS // block_columns * block_columns
+    values = np.empty(num_columns, np.float32)
+    keys, rows = np.empty(num_columns, np.uint32), np.empty(num_columns, np.int32)
+    for first in range(0, width, num_columns):
+        keys[:] = 0
+        rows[:] = 0
+        row = values[: min(num_columns, width - first)]
+        for number in range(height):
+            start, done = number * width + first, 0
+            while done < row.size:
+                count = min(row.size - done, BLOCK - (start + done) % BLOCK)
+                # The processor wouldn't foresee the next row.
+                ahead = _in_vector(start + done + width, part, num_parts)
+                if number + 1 == height:
+                    ahead = _in_vector(first + num_columns + done, part, num_parts)
+                _fetch(x, dtype, ahead, count)
+                _fetch(theta.view(np.uint16), _FLOAT32, ahead, count)
+                at = _in_vector(start + done, part, num_parts)
+                _difference(x, dtype, theta, at, row[done : done + count])
+                done += count
+            for places, sent_values in sent:
+                if places.size:
+                    _take_entries(row, start, places, sent_values)
+            _keep_larger(row.view(np.uint32), number + 1, keys, rows)
+        for at in range(0, row.size, block_columns):
+            block, stop = (first + at) // block_columns, at + block_columns
+            scales[block] = _write_block(
+                keys[at:stop], rows[at:stop], code_bits, bits[block], values
+            )

@@ -1,156 +1,194 @@
-"""The largest entries of a vector as signs with a common size: the rule, and its torch form.
+"""The largest entries of a vector as signs: the layout, and the torch form of the arithmetic.
 
-Signs are two bitmaps for each block, of the positive and of the negative entries. So no pass writes
-an index or a value. `_numba_changes.py` follows the same rule, and gives the same bits on a CPU.
+The vector is read as a table of `height` rows, and each column sends its largest entry::
 
-Shape suffixes: B blocks, G groups, S the sample, K its largest entries.
+    column   0    1    2        A code is the entry's row, counted from 1, with the entry's sign.
+    row 1   0.1  -0.9  0.0      It is 0 if the column sends nothing.
+    row 2   0.8   0.2  0.0
+    code     2   -1    0
+
+So the bytes are known beforehand, nothing is sorted, and all but the selection costs only as much
+as there are columns. A column draws on all layers, so those that move most get most entries. A
+*block* is the neighbouring columns whose codes fill `SIGN_BYTES`, and its entries have one size.
+A small layer that moves much faster than the others wins whole blocks, and so gets its own size.
+
+For a sum over more than two hosts, each *part* of the vector has its own table. A part is every so
+many blocks of `BLOCK` weights. `_numba_changes.py` gives the same bits on a CPU.
+
+Shape suffixes: T tables, B blocks, C a block's columns, K all columns.
 """
 
 from __future__ import annotations
 
 import functools
 import math
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
-import torch.nn.functional as F
 
+from thinwire._base.thin_rounds import code_bits, columns_in_block
 from thinwire.compress.few_bits import BLOCK
 
 OVERSHOOT = 1.5
-"""The common size over the entries' mean size. An entry that is large mostly goes on growing, and
-the next round takes back what was too much. At 1.75, transformers ended higher again."""
+"""A block's size over the mean size of its entries. An entry that is large mostly goes on growing,
+and the next round takes back what was too much."""
 
-GROUP = 16 * BLOCK
-"""Entries that get a size of their own if their mean exceeds the common one. Under SGD, a network's
-first and last layers move ten times as far as the others, and the common size would never catch up
-with them. In smaller groups, single outliers would each cost a size on the wire."""
+LEAST_SIZE = OVERSHOOT / 2
+"""The part of the columns' mean size that an entry must exceed. The block's size would enlarge the
+error of a smaller one. So a weight that hasn't moved is never sent."""
 
-SIGN_BYTES = 2 * BLOCK // 8
-"""Of a block: the bitmap of its positive entries, and then that of its negative ones."""
+_WORD_BITS = 64
 
-TINY = torch.finfo(torch.float32).tiny
-"""The least threshold. So a weight that hasn't moved is never sent."""
-
-_HITS = 1024
-"""A sample has at least so many entries above the threshold, so that their number is off by 3 %."""
-
-_TOLERANCE = 0.1
-"""The share of the wanted entries by which a sample may mislead."""
-
-_SAFE_STRIDE = 11
-"""A shorter stride could keep to one column of a convolution's kernel, which is 3 to 7 wide."""
+_SMALL_PRIMES = 2 * 3 * 5 * 7
+"""A table's width has none of these factors. Its columns would otherwise keep to a few features of
+a matrix, or to one place of a convolution's kernel."""
 
 
-class Sample(NamedTuple):
-    """Every `stride`-th entry of a vector, of which the `num_top` largest give the threshold."""
+class Signs(NamedTuple):
+    """The tables of some parts of a vector. They are tensors on a GPU, and numpy's arrays in main
+    memory, whose calls cost a small model less.
 
-    stride: int
-    num_top: int
-
-    @staticmethod
-    def of(count: int, density: float, stride: int | None = None) -> Sample:
-        """For a vector of this length. A stride of 1 selects exactly."""
-        if stride is None:
-            stride = _prime_up_to(int(density * count) // _HITS)
-        return Sample(stride, max(int(density * -(-count // stride)), 1))
-
-    def has_misled(self, num_hits: int, num_kept: int) -> bool:
-        """Whether the whole vector has too many or too few entries above the sample's threshold,
-        which `num_hits` entries of the sample have reached."""
-        most = (1 + _TOLERANCE) * self.num_top
-        least = num_hits - _TOLERANCE * self.num_top
-        return self.stride > 1 and not least <= num_kept / self.stride <= most
-
-
-@functools.cache
-def _prime_up_to(limit: int) -> int:
-    """An odd prime, or 1. Another stride would often keep to a few columns of a matrix."""
-    for number in range(limit, 2, -1):
-        if all(number % factor for factor in range(2, math.isqrt(number) + 1)):
-            return number
-    return 1
-
-
-@functools.cache
-def _shifts_on(device: torch.device) -> torch.Tensor:
-    with torch.inference_mode(False):
-        return torch.arange(8, dtype=torch.uint8, device=device)
-
-
-def to_signs(x: torch.Tensor, density: float) -> tuple[torch.Tensor, torch.Tensor]:
-    """The bitmaps and the size for each block of a vector, on its device and without a wait.
-
-    >>> bits, sizes = to_signs(torch.tensor([3.0, -1.0, -5.0, 0.0]), 0.5)
-    >>> total = torch.zeros(1, BLOCK)
-    >>> add_signs(total, bits, sizes)
-    >>> total[0, :4].tolist()
-    [6.0, 0.0, -6.0, 0.0]
+    Attributes:
+        bits: uint8 by table, block and byte. A block is 8 words of 8 bytes. Its columns take the
+            words in turn, and fill each from the highest bit on.
+        scale_B: float32 by table and block: the size of the entries.
+        height: the rows of each table.
+        parts: the part that each table covers.
+        num_parts: those of the whole vector.
     """
-    count = len(x)
-    values = x.float()
-    if count % BLOCK:
-        values = F.pad(values, (0, -count % BLOCK))
-    sizes = values.abs()
-    sample = Sample.of(count, density)
-    # A GPU can't be asked whether its sample has misled.
-    if not x.is_cpu and sample.stride < _SAFE_STRIDE:
-        sample = Sample.of(count, density, stride=1)
-    limits, top_K = _limits(sizes, count, sample)
-    is_kept = sizes.view(-1, 8) >= limits
-    if x.is_cpu and sample.has_misled(int((top_K >= limits[0]).sum()), int(is_kept.sum())):
-        limits, _ = _limits(sizes, count, Sample.of(count, density, stride=1))
-        is_kept = sizes.view(-1, 8) >= limits
-    # NaN and infinity survive a product with 0. A training that has diverged then does so on all
-    # ranks, as it would with dense rounds.
-    size_B = _sizes_of(sizes.view(-1, 8).mul_(is_kept).view(-1, BLOCK))
-    values = values.view(-1, BLOCK // 8, 8)
-    limits = limits.view(-1, BLOCK // 8, 1)
-    is_set = torch.stack([values >= limits, values <= -limits], dim=1).view(torch.uint8)
-    bits = is_set.bitwise_left_shift_(_shifts_on(x.device)).sum(dim=-1, dtype=torch.uint8)
-    return bits.view(-1, SIGN_BYTES), size_B
+
+    bits: Any
+    scale_B: Any
+    height: int
+    parts: tuple[int, ...] = (0,)
+    num_parts: int = 1
 
 
-def _sizes_of(kept: torch.Tensor) -> torch.Tensor:
-    """For each block, from a row with the sizes of its kept entries and zeros."""
-    sums_B = torch.stack(_sum_and_count(kept))
-    num_blocks = GROUP // BLOCK
-    total_G, count_G = F.pad(sums_B, (0, -len(kept) % num_blocks)).view(2, -1, num_blocks).sum(2)
-    common = OVERSHOOT * (total_G.sum() / count_G.sum().clamp(min=1))
-    mean_G = total_G / count_G.clamp(min=1)
-    size_G = torch.where(mean_G > common, OVERSHOOT * mean_G, common).float()
-    return size_G[:, None].expand(-1, num_blocks).flatten()[: len(kept)]
+class Table(NamedTuple):
+    """The measures of each part's table.
+
+    Attributes:
+        length: of the part. All parts are filled up to one length with zeros.
+        height: its rows.
+        width: its columns.
+        num_blocks: the last one is filled up with codes of 0.
+    """
+
+    length: int
+    height: int
+    width: int
+    num_blocks: int
 
 
-def _limits(sizes: torch.Tensor, count: int, sample: Sample) -> tuple[torch.Tensor, torch.Tensor]:
-    """A column with the threshold for every eight entries, and the sample's largest sizes."""
-    size_S = sizes[: count : sample.stride]
-    top_K = size_S.topk(sample.num_top, sorted=False).values
-    # Sending an entry that is less than half of the common size would enlarge its error. Most may
-    # be zero or nearly so, as in frozen layers and in the unused rows of an embedding.
-    total, num_nonzero = _sum_and_count(top_K)
-    least = (OVERSHOOT / 2 * (total / num_nonzero.clamp(min=1))).float()
-    limit = torch.maximum(top_K.amin(), least).clamp(min=TINY)
-    # All sizes may be equal, as after Adam's first step. So the threshold rises to the next float
-    # behind the last tie that is wanted.
-    last = ((size_S == limit).cumsum(0) < (top_K == limit).sum()).sum()
-    is_behind = torch.arange(0, len(sizes), 8, device=sizes.device) > last * sample.stride
-    return (is_behind + limit.view(torch.int32)).view(torch.float32)[:, None], top_K
+def part_length(count: int, num_parts: int) -> int:
+    """That of each part of a vector.
+
+    >>> part_length(1000, 1), part_length(1000, 3)
+    (1000, 512)
+    """
+    return count if num_parts == 1 else BLOCK * -(-count // (BLOCK * num_parts))
 
 
-def _sum_and_count(sizes: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """Of each row's entries that aren't zero. They are in float64 on a CPU, so that the order of
-    the sum, which the kernels change, doesn't show."""
-    if sizes.is_cpu:
-        return sizes.sum(-1, dtype=torch.float64), sizes.count_nonzero(-1).double()
-    return sizes.sum(-1), torch.linalg.vector_norm(sizes, 0, dim=-1)
+def table_of(count: int, height: int, num_parts: int = 1) -> Table:
+    """For a vector of this length."""
+    length = part_length(count, num_parts)
+    width = -(-length // height)
+    while math.gcd(width, _SMALL_PRIMES) > 1:
+        width += 1
+    return Table(length, height, width, -(-width // columns_in_block(height)))
 
 
-def add_signs(
-    total: torch.Tensor, bits: torch.Tensor, size_B: torch.Tensor, factor: int = 1
-) -> None:
-    """Add or, with a factor of -1, subtract what `to_signs` has coded. `total` has a row for each
-    block. The products are exact, so a device that fuses them with the sum gives the same bits."""
-    is_set = (bits[..., None] >> _shifts_on(bits.device)).bitwise_and_(1).view(-1, 2, BLOCK)
-    total.addcmul_(is_set[:, 0], size_B[:, None], value=factor)
-    total.addcmul_(is_set[:, 1], size_B[:, None], value=-factor)
+def room_for(count: int, height: int, num_parts: int) -> int:
+    """The length to which `to_signs` needs a vector to be filled up with zeros."""
+    table = table_of(count, height, num_parts)
+    return height * table.width if num_parts == 1 else num_parts * table.length
+
+
+@functools.cache
+def shifts_on(device: torch.device) -> torch.Tensor:
+    """The multiples of each length of a code. They are kept, because a copy to a GPU waits."""
+    with torch.inference_mode(False):
+        numbers = torch.arange(_WORD_BITS + 1, device="cpu")
+        return torch.outer(numbers, numbers).to(device)
+
+
+def to_signs(padded: torch.Tensor, count: int, height: int, num_parts: int) -> Signs:
+    """Code a float32 vector of the length `room_for`, on its device and without a wait.
+
+    >>> x = torch.zeros(room_for(3, 3, 1))
+    >>> x[:3] = torch.tensor([1.0, -4.0, 2.0])
+    >>> signs = to_signs(x, 3, 3, 1)
+    >>> place_TK, sign_TBC = entries_of(signs, 3)
+    >>> int(place_TK[0, 0]), float(sign_TBC[0, 0, 0] * signs.scale_B[0, 0])
+    (1, -6.0)
+    """
+    table = table_of(count, height, num_parts)
+    if num_parts > 1:
+        by_part = padded.view(-1, num_parts, BLOCK).transpose(0, 1)
+        padded = padded.new_empty(num_parts, height * table.width)
+        padded[:, : table.length].unflatten(1, (-1, BLOCK)).copy_(by_part)
+        padded[:, table.length :].zero_()
+    size_TBC, code_TBC = _largest(padded.view(num_parts, height, table.width), table)
+    # In float64 on a CPU, so that the order of a sum, which the kernel changes, doesn't show.
+    dtype = torch.float64 if padded.is_cpu else torch.float32
+    least_TB = size_TBC.sum(2, dtype=dtype).mul_(LEAST_SIZE / size_TBC.shape[2]).float()
+    is_kept_TBC = size_TBC > least_TB[..., None]
+    # NaN and infinity survive a product with 0, so the sizes show a training that has diverged.
+    scale_TB = size_TBC.mul_(is_kept_TBC).sum(2, dtype=dtype).mul_(OVERSHOOT)
+    scale_TB /= is_kept_TBC.sum(2, dtype=dtype).clamp_(min=1)
+    num_bits = code_bits(height)
+    num_codes = _WORD_BITS // num_bits
+    code_TBC.mul_(is_kept_TBC).bitwise_and_((1 << num_bits) - 1)
+    shifts = _WORD_BITS - shifts_on(padded.device)[num_bits, 1 : num_codes + 1]
+    words = (code_TBC.unflatten(2, (num_codes, -1)) << shifts[:, None]).sum(2)
+    parts = tuple(range(num_parts))
+    return Signs(words.view(torch.uint8), scale_TB.float(), height, parts, num_parts)
+
+
+def _largest(tables: torch.Tensor, table: Table) -> tuple[torch.Tensor, torch.Tensor]:
+    """Each column's size and code. Of equal entries a positive one wins, and then the first."""
+    # Two reductions read less than a copy of the magnitudes and a search for the signs would.
+    high_TK, high_row_TK = tables.max(1)
+    low_TK, low_row_TK = tables.min(1)
+    shape = len(tables), table.num_blocks, columns_in_block(table.height)
+    size_TBC = tables.new_zeros(shape)
+    code_TBC = tables.new_empty(shape, dtype=torch.int32)
+    torch.maximum(high_TK, low_TK.neg_(), out=size_TBC.flatten(1)[:, : table.width])
+    code_TK = torch.where(low_TK > high_TK, low_row_TK.bitwise_not_(), high_row_TK.add_(1))
+    code_TBC.flatten(1)[:, : table.width].copy_(code_TK)
+    return size_TBC, code_TBC
+
+
+def entries_of(signs: Signs, count: int, parts_T: torch.Tensor | None = None) -> Entries:
+    """The places and the signs of all columns, on the device of `signs.bits`.
+
+    Args:
+        signs: of a vector of the length `count`.
+        count: every place is below it, whatever bytes another rank has sent.
+        parts_T: `signs.parts` on that device, if the vector has several.
+    """
+    width = table_of(count, signs.height, signs.num_parts).width
+    num_bits = code_bits(signs.height)
+    shifts = shifts_on(signs.bits.device)[num_bits, : _WORD_BITS // num_bits]
+    highest = (signs.bits.view(torch.int64)[:, :, None] << shifts[:, None]).flatten(2)
+    code_TBC = torch.empty_like(highest, dtype=torch.int32)
+    torch.bitwise_right_shift(highest, _WORD_BITS - num_bits, out=code_TBC)  # with their signs
+    del highest
+    sign_TBC = code_TBC.sign()
+    row_TK = code_TBC.abs_().flatten(1)
+    column_K = torch.arange(
+        -width, row_TK.shape[1] - width, dtype=torch.int32, device=shifts.device
+    )
+    place_TK = torch.add(column_K, row_TK, alpha=width, out=row_TK)
+    if parts_T is not None:
+        others_TK = place_TK.div(BLOCK, rounding_mode="floor").mul_(signs.num_parts - 1)
+        place_TK.add_(others_TK.add_(parts_T[:, None]), alpha=BLOCK)
+    # A column without an entry adds 0 to some weight. At one place, a GPU's threads would queue.
+    return Entries(place_TK.remainder_(count), sign_TBC)
+
+
+class Entries(NamedTuple):
+    """In int32. Within a table, the places differ where the signs aren't 0."""
+
+    place_TK: torch.Tensor
+    sign_TBC: torch.Tensor

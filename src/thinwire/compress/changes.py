@@ -1,10 +1,10 @@
 """Coding the difference of two vectors in 4 bits or as signs, and adding such changes up.
 
-Each function has two forms with the same bits. The compiled one needs float32 in main memory beside
-weights in half or single precision, and crosses the memory once. The other is in torch operations,
-runs on any device, and never waits for it.
+Each function is written in torch's operations, which run on any device and never wait for it. On a
+CPU, `_numba_changes.py` gives the same bits several times as fast, by crossing the memory once. It
+needs float32 beside weights in half or single precision.
 
-Shape suffixes: B blocks.
+Shape suffixes: B blocks, T tables of signs, C a block's columns, K all columns.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ from __future__ import annotations
 import functools
 from collections.abc import Sequence
 from types import ModuleType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 import torch
-import torch.nn.functional as F
 
 from thinwire._base.scattered import Scattered
+from thinwire._base.thin_rounds import SIGN_BYTES, code_bits
 from thinwire.compress import _signs
 from thinwire.compress._native import change_kernels
-from thinwire.compress._signs import SIGN_BYTES, Sample, add_signs, to_signs
+from thinwire.compress._signs import Entries, Signs, entries_of, room_for, table_of, to_signs
 from thinwire.compress.few_bits import BLOCK, from_e3m0, to_e3m0
 from thinwire.errors import InputError
 from thinwire.wire.staging import copied_to
@@ -40,136 +40,360 @@ _NO_WORDS = np.empty(0, np.uint16), 0
 _NO_PARTS = np.empty((0, 3), np.int64), 0
 _NO_FLOATS = np.empty(0, np.float32)
 _NO_TERM = np.empty((0, 0), np.uint8), _NO_FLOATS
+_NO_ENTRIES = np.empty(0, np.int32), _NO_FLOATS
 
 
 class Blocks(NamedTuple):
-    """A coded vector. It has tensors on a GPU, and numpy's arrays in main memory, whose calls cost
-    a small model less.
+    """A vector in 4 bits. It has tensors on a GPU, and numpy's arrays in main memory.
 
     Attributes:
-        bits: uint8, with a row for each block: its codes in 4 bits, or its bitmaps of signs.
-        scale_B: float32, the largest magnitude in 4 bits, or the size of the signs.
+        bits: uint8, with a row of codes for each block. The last is filled up with zeros.
+        scale_B: float32, the largest magnitude.
     """
 
     bits: Any
     scale_B: Any
 
-    @property
-    def is_dense(self) -> bool:
-        """Whether it has all values in 4 bits."""
-        return self.bits.shape[1] == CODE_BYTES
 
-    @property
-    def num_blocks(self) -> int:
-        """The last one is filled up with zeros."""
-        return len(self.bits)
+Change: TypeAlias = Blocks | Signs
 
 
 def blocks_in(count: int) -> int:
-    """Those of a vector of this length."""
+    """Those of a vector of this length in 4 bits."""
     return -(-count // BLOCK)
 
 
-def check_blocks(change: Blocks, num_blocks: int) -> None:
+def check_change(change: Change, count: int) -> None:
     """Raise an InputError unless the change, which another rank may have sent, has this length."""
-    if len(change.bits) != num_blocks or len(change.scale_B) != num_blocks:
-        raise InputError(f"a rank has sent a change of {len(change.bits)} blocks for {num_blocks}")
+    if isinstance(change, Blocks):
+        shape = (blocks_in(count),)
+    else:
+        shape = len(change.parts), table_of(count, change.height, change.num_parts).num_blocks
+    if not change.bits.shape[:-1] == change.scale_B.shape == shape:
+        raise InputError(
+            f"a rank has sent a change of {change.bits.shape[-2]} blocks for {shape[-1]}"
+        )
+
+
+def prepare_device(device: torch.device) -> None:
+    """Bring the tables of the codes to a GPU now. That waits for it."""
+    _signs.shifts_on(device)
+    _pairs_on(device)
+    to_e3m0(torch.zeros(BLOCK, dtype=torch.float32, device=device))
+
+
+# Offers.
 
 
 def code_difference(
-    x: torch.Tensor, theta: torch.Tensor | None, terms: Sequence[Blocks], density: float
-) -> Blocks:
+    x: torch.Tensor,
+    theta: torch.Tensor | None,
+    terms: Sequence[Change],
+    height: int,
+    num_parts: int = 1,
+) -> Change:
     """Code `x − theta − Σ terms` on the device of `x`, which isn't empty.
 
     Args:
         x: may be in half precision.
         theta: float32 or float64, or None for zeros.
         terms: in main memory, or on that device.
-        density: the share of the entries that become signs, or 0 for all in 4 bits.
+        height: of the tables of signs, or 0 for all values in 4 bits.
+        num_parts: that have a table each.
     """
     count = x.numel()
     for term in terms:
-        check_blocks(term, blocks_in(count))
-    if (native := _kernels_for(terms, x if theta is None else theta, x)) is not None:
-        floats = _NO_FLOATS if theta is None else theta.numpy()
-        return _code_natively(native, (*_words(x), floats, _table(terms)), count, density)
-    change = x if theta is None else x - theta
-    if terms:
-        padded = F.pad(change, (0, -count % BLOCK))
-        for term in terms:
-            _add(padded.view(-1, BLOCK), term, -1)
-        change = padded[:count]
-    if density:
-        bits, scale_B = to_signs(change, density)
-    else:
-        codes, scale_B = to_e3m0(change)
-        if count % BLOCK:
-            codes = F.pad(codes, (0, -len(codes) % CODE_BYTES))
-        bits = codes.view(-1, CODE_BYTES)
-    return Blocks(bits.numpy(), scale_B.numpy()) if x.is_cpu else Blocks(bits, scale_B)
-
-
-def _code_natively(
-    native: ModuleType, difference: tuple[Any, ...], count: int, density: float
-) -> Blocks:
-    scale_B = np.empty(blocks_in(count), np.float32)
-    bits = np.empty((len(scale_B), SIGN_BYTES if density else CODE_BYTES), np.uint8)
-    if not density:
-        native.code_e3m0(*difference, bits.reshape(-1), scale_B)
+        check_change(term, count)
+    native = _kernels_for(len(terms), x if theta is None else theta, x)
+    if native is not None:
+        # The form changes seldom, so a kernel reads only terms of the form that it writes.
+        if any(_parts_in(term) != (num_parts if height else 0) for term in terms):
+            x, theta, terms = _difference(x, theta, terms, count), None, ()
+        if height:
+            return _signs_natively(native, x, theta, terms, height, num_parts)
+        scale_B = np.empty(blocks_in(count), np.float32)
+        bits = np.empty((len(scale_B), CODE_BYTES), np.uint8)
+        native.code_e3m0(*_words(x), _floats(theta), _table(terms), bits.reshape(-1), scale_B)
         return Blocks(bits, scale_B)
-    sample = Sample.of(count, density)
-    while True:
-        limit, ties_end, num_hits = native.threshold(*difference, *sample, _signs.OVERSHOOT)
-        num_kept = native.code_signs(*difference, limit, ties_end, bits.reshape(-1), scale_B)
-        if not sample.has_misled(num_hits, num_kept):
-            return Blocks(bits, scale_B)
-        sample = Sample.of(count, density, stride=1)
+    if height:
+        padded = _difference(x, theta, terms, room_for(count, height, num_parts))
+        change = to_signs(padded.float(), count, height, num_parts)
+    else:
+        codes, scale_B = to_e3m0(_difference(x, theta, terms, BLOCK * blocks_in(count)))
+        change = Blocks(codes.view(-1, CODE_BYTES), scale_B)
+    if x.is_cpu:
+        return change._replace(bits=change.bits.numpy(), scale_B=change.scale_B.numpy())
+    return change
+
+
+def _parts_in(term: Change) -> int:
+    """0 for a term in 4 bits, and -1 for one that lacks some of its parts."""
+    if isinstance(term, Blocks):
+        return 0
+    return term.num_parts if len(term.parts) == term.num_parts else -1
+
+
+def _difference(
+    x: torch.Tensor, theta: torch.Tensor | None, terms: Sequence[Change], length: int
+) -> torch.Tensor:
+    """A new vector, which is filled up to this length with zeros."""
+    count = len(x)
+    dtype = torch.promote_types(x.dtype if theta is None else theta.dtype, torch.float32)
+    padded = x.new_empty(length, dtype=dtype)
+    change = padded[:count]
+    if theta is None:
+        change.copy_(x)
+    else:
+        torch.sub(x, theta, out=change)
+    if length > count:
+        padded[count:].zero_()
+    for term in terms:
+        if isinstance(term, Blocks):
+            values = _levels_of(term, change).mul_(_beside(change, term.scale_B)[:, None])
+            change.sub_(values.view(-1)[:count])
+        else:
+            place_TK, sign_TBC = _entries(term, change)
+            value_TK = _values(sign_TBC, term.scale_B, change)
+            change.index_add_(0, place_TK.view(-1), value_TK.view(-1), alpha=-1)
+    return padded
+
+
+def _signs_natively(
+    native: ModuleType,
+    x: torch.Tensor,
+    theta: torch.Tensor | None,
+    terms: Sequence[Any],
+    height: int,
+    num_parts: int,
+) -> Signs:
+    table = table_of(len(x), height, num_parts)
+    scale_TB = np.empty((num_parts, table.num_blocks), np.float32)
+    bits = np.empty((*scale_TB.shape, SIGN_BYTES), np.uint8)
+    for part in range(num_parts):
+        sent = [_NO_ENTRIES] * MOST_TERMS
+        for number, term in enumerate(terms):
+            width = table_of(table.length, term.height).width
+            arrays = map(np.ascontiguousarray, (term.bits[part], term.scale_B[part]))
+            sent[number] = native.entries(*arrays, code_bits(term.height), width, table.length)
+        layout = code_bits(height), table.width, part, num_parts, height
+        native.code_signs(
+            *_words(x), _floats(theta), tuple(sent), *layout, bits[part], scale_TB[part]
+        )
+    return Signs(bits, scale_TB, height, tuple(range(num_parts)), num_parts)
+
+
+# Merges.
 
 
 def add_changes(
     theta: torch.Tensor,
-    terms: Sequence[Blocks],
+    terms: Sequence[Change],
     x: torch.Tensor | None = None,
-    own: Blocks | None = None,
+    own: Change | None = None,
     grad: Scattered | None = None,
+    frozen: Sequence[int] = (),
 ) -> torch.Tensor | float:
-    """Sum the terms in their order, and add that to `theta`. Add it also to `x`, less `own`.
+    """Add the terms to `theta`, with the same bits on all devices. Add them to `x` too, less `own`.
+
+    Args:
+        theta: float32 or float64.
+        terms: several of signs must be in main memory.
+        x: may be in half precision.
+        own: as the terms. One that has the very same `bits` is decoded with it.
+        grad: as long as `x`.
+        frozen: the starts and ends of spans in which `x` stays as it is. Only signs heed them.
 
     Returns:
         A tensor with the product of `grad` and what `x` has got, or 0.0 without either.
     """
-    count = theta.numel()
     if x is None:
         own = grad = None
+    for term in terms if own is None else [*terms, own]:
+        check_change(term, len(theta))
+    products = []
+    dense = [term for term in terms if isinstance(term, Blocks)]
+    if dense or isinstance(own, Blocks):
+        assert not frozen
+        products.append(
+            _add_blocks(theta, dense, x, own if isinstance(own, Blocks) else None, grad)
+        )
+    thin = [term for term in terms if isinstance(term, Signs)]
+    if groups := _grouped(thin, own if isinstance(own, Signs) else None):
+        native = None if frozen else _kernels_for(0, theta, x, grad and grad.like)
+        if native is None:
+            grad_P = None if grad is None else grad.gather()
+            products += [_add_signs(theta, group, x, grad_P, frozen) for group in groups]
+        else:
+            products += [_add_signs_natively(native, theta, group, x, grad) for group in groups]
+    if grad is None or not products:
+        return 0.0
+    product = sum(products[1:], products[0])
+    return torch.as_tensor(product, dtype=theta.dtype, device=theta.device)
+
+
+def _add_blocks(
+    theta: torch.Tensor,
+    terms: Sequence[Blocks],
+    x: torch.Tensor | None,
+    own: Blocks | None,
+    grad: Scattered | None,
+) -> torch.Tensor | float:
     all_terms = terms if own is None else [*terms, own]
-    for term in all_terms:
-        check_blocks(term, blocks_in(count))
-    if (native := _kernels_for(all_terms, theta, x, grad and grad.like)) is not None:
-        parts = _NO_PARTS if grad is None else (grad.table(), DTYPES.index(grad.like.dtype))
-        product = native.merge(theta.numpy(), _table(all_terms), len(terms), *_words(x), *parts)
-        return 0.0 if grad is None else torch.tensor(product, dtype=theta.dtype, device="cpu")
-    total = theta.new_zeros(blocks_in(count), BLOCK)
-    change = total.view(-1)[:count]
+    if (native := _kernels_for(len(all_terms), theta, x, grad and grad.like)) is not None:
+        return native.merge(theta.numpy(), _table(all_terms), len(terms), *_words(x), *_spans(grad))
+    own_levels = None if own is None else _levels_of(own, theta)
+    total = None
+    # The levels are powers of two. So a device that fuses a product with its sum gives equal bits.
     for term in terms:
-        _add(total, term, 1)
+        scale_B = _beside(theta, term.scale_B)[:, None]
+        is_own = own is not None and term.bits is own.bits
+        levels = own_levels if is_own and own_levels is not None else _levels_of(term, theta)
+        if total is None:
+            total = levels * scale_B if is_own else levels.mul_(scale_B)
+        else:
+            total.addcmul_(levels, scale_B)
+    if total is None:
+        total = theta.new_zeros(blocks_in(len(theta)), BLOCK)
+    change = total.view(-1)[: len(theta)]
     theta.add_(change)
     if x is None:
         return 0.0
-    if own is not None:
-        _add(total, own, -1)
+    if own is not None and own_levels is not None:
+        total.addcmul_(own_levels, _beside(theta, own.scale_B)[:, None], value=-1)
     x.add_(change)
-    if grad is None:
+    return 0.0 if grad is None else _dot(grad.gather(), change)
+
+
+class _Group(NamedTuple):
+    """Terms of signs with equal tables, which are decoded at once.
+
+    Attributes:
+        signs: all their tables, with the sizes that the weights get.
+        theta_scale_TB: the sizes that the common model gets.
+        terms: the tables of each term. Their places may meet, so they are added one by one.
+    """
+
+    signs: Signs
+    theta_scale_TB: Any
+    terms: list[slice]
+
+
+def _grouped(terms: Sequence[Signs], own: Signs | None) -> list[_Group]:
+    members: dict[tuple[int, int], list[tuple[Signs, Any]]] = {}
+    for term in terms:
+        for_x = term
+        if own is not None and term.bits is own.bits:
+            for_x, own = term._replace(scale_B=term.scale_B - own.scale_B), None
+        members.setdefault((term.height, term.num_parts), []).append((for_x, term.scale_B))
+    if own is not None:
+        taken_back = own._replace(scale_B=-own.scale_B), None
+        members.setdefault((own.height, own.num_parts), []).append(taken_back)
+    groups = []
+    for pairs in members.values():
+        signs = [for_x for for_x, _ in pairs]
+        joined = signs[0]._replace(
+            bits=_joined([term.bits for term in signs]),
+            scale_B=_joined([term.scale_B for term in signs]),
+            parts=tuple(part for term in signs for part in term.parts),
+        )
+        scales = [scale_TB for _, scale_TB in pairs if scale_TB is not None]
+        spans = []
+        for scale_TB in scales:
+            start = spans[-1].stop if spans else 0
+            spans.append(slice(start, start + len(scale_TB)))
+        groups.append(_Group(joined, _joined(scales) if scales else None, spans))
+    return groups
+
+
+def _joined(arrays: Sequence[Any]) -> Any:
+    return arrays[0] if len(arrays) == 1 else np.concatenate(arrays)
+
+
+def _add_signs(
+    theta: torch.Tensor,
+    group: _Group,
+    x: torch.Tensor | None,
+    grad_P: torch.Tensor | None,
+    frozen: Sequence[int],
+) -> torch.Tensor | float:
+    place_TK, sign_TBC = _entries(group.signs, theta)
+    if group.terms:
+        value_TK = _values(sign_TBC[: group.terms[-1].stop], group.theta_scale_TB, theta)
+        for term in group.terms:
+            theta.index_add_(0, place_TK[term].view(-1), value_TK[term].view(-1))
+        del value_TK
+    if x is None:
         return 0.0
-    if theta.is_cpu:  # in float64 as in the kernel, so that the order of the sum doesn't show
-        return grad.gather().double().dot(change.double()).to(theta.dtype)
-    return grad.gather().to(change.dtype).dot(change)
+    places = place_TK.view(-1)
+    values = _values(sign_TBC, group.signs.scale_B, theta).view(-1)
+    if frozen:
+        edges = _beside(theta, np.array(frozen, np.int32))
+        is_frozen = torch.bucketize(places, edges, right=True, out_int32=True).bitwise_and_(1)
+        values.masked_fill_(is_frozen.bool(), 0)
+    x.index_add_(0, places, values.to(x.dtype))
+    return 0.0 if grad_P is None else _dot(grad_P.index_select(0, places), values)
+
+
+def _add_signs_natively(
+    native: ModuleType,
+    theta: torch.Tensor,
+    group: _Group,
+    x: torch.Tensor | None,
+    grad: Scattered | None,
+) -> float:
+    signs = group.signs
+    width = table_of(len(theta), signs.height, signs.num_parts).width
+    theta_scale_TB = group.theta_scale_TB if group.terms else signs.scale_B[:0]
+    tables = map(np.ascontiguousarray, (signs.bits, theta_scale_TB, signs.scale_B))
+    layout = code_bits(signs.height), width, np.array(signs.parts, np.int64), signs.num_parts
+    return native.add_signs(*tables, *layout, theta.numpy(), *_words(x), *_spans(grad))
+
+
+def _entries(signs: Signs, like: torch.Tensor) -> Entries:
+    parts_T = None if signs.num_parts == 1 else _beside(like, np.array(signs.parts, np.int32))
+    return entries_of(signs._replace(bits=_beside(like, signs.bits)), len(like), parts_T)
+
+
+def _values(sign_TBC: torch.Tensor, scale_TB: Any, like: torch.Tensor) -> torch.Tensor:
+    return (sign_TBC * _beside(like, scale_TB)[..., None]).flatten(1).to(like.dtype)
+
+
+def _dot(grad: torch.Tensor, change: torch.Tensor) -> torch.Tensor:
+    if change.is_cpu:  # in float64 as in the kernels, so that the order of the sum doesn't show
+        return grad.double().dot(change.double())
+    return grad.to(change.dtype).dot(change)
+
+
+def _levels_of(term: Blocks, like: torch.Tensor) -> torch.Tensor:
+    """A row for each block, at a scale of 1."""
+    pairs = _pairs_on(like.device).index_select(0, _beside(like, term.bits).view(-1).int())
+    return pairs.view(torch.float32).view(-1, BLOCK).to(like.dtype)
+
+
+@functools.cache
+def _pairs_on(device: torch.device) -> torch.Tensor:
+    """The two float32 values of each byte of codes, as one word."""
+    with torch.inference_mode(False):
+        codes = torch.arange(256, device="cpu").to(torch.uint8)
+        scales = torch.ones(512 // BLOCK, dtype=torch.float32, device="cpu")
+        return from_e3m0(codes, scales, 512).view(torch.int64).to(device)
+
+
+def _beside(like: torch.Tensor, values: np.ndarray | torch.Tensor) -> torch.Tensor:
+    """On the device of `like`. Even a CPU gets a copy, since a message's bytes aren't aligned."""
+    if isinstance(values, torch.Tensor):
+        return values
+    return copied_to(torch.from_numpy(values), like.device)
+
+
+# The kernels' arguments.
 
 
 def _kernels_for(
-    terms: Sequence[Blocks], theta: torch.Tensor, *others: torch.Tensor | None
+    num_terms: int, theta: torch.Tensor, *others: torch.Tensor | None
 ) -> ModuleType | None:
     native = change_kernels()
-    if native is None or theta.dtype != torch.float32 or len(terms) > MOST_TERMS:
+    if native is None or theta.dtype != torch.float32 or num_terms > MOST_TERMS:
         return None
     for x in (theta, *others):
         if x is None:
@@ -180,6 +404,10 @@ def _kernels_for(
     return native
 
 
+def _floats(x: torch.Tensor | None) -> np.ndarray:
+    return _NO_FLOATS if x is None else x.numpy()
+
+
 def _words(x: torch.Tensor | None) -> tuple[np.ndarray, int]:
     if x is None:
         return _NO_WORDS
@@ -188,28 +416,11 @@ def _words(x: torch.Tensor | None) -> tuple[np.ndarray, int]:
     return x.numpy().view(np.uint16), DTYPES.index(x.dtype)
 
 
-def _table(terms: Sequence[Blocks]) -> tuple[tuple[np.ndarray, np.ndarray], ...]:
-    """The terms as the kernels take them."""
+def _spans(grad: Scattered | None) -> tuple[np.ndarray, int]:
+    return _NO_PARTS if grad is None else (grad.table(), DTYPES.index(grad.like.dtype))
+
+
+def _table(terms: Sequence[Any]) -> tuple[tuple[np.ndarray, np.ndarray], ...]:
+    """Terms in 4 bits."""
     pairs = [(np.ascontiguousarray(bits), np.ascontiguousarray(scales)) for bits, scales in terms]
     return (*pairs, *[_NO_TERM] * (MOST_TERMS - len(pairs)))
-
-
-def _add(total: torch.Tensor, term: Blocks, factor: int) -> None:
-    if isinstance(term.bits, np.ndarray):
-        term = Blocks(*map(torch.from_numpy, term))
-        if not total.is_cpu:
-            term = Blocks(*(copied_to(values, total.device) for values in term))
-    if not term.is_dense:
-        add_signs(total, *term, factor)
-        return
-    levels = _pairs_on(total.device).index_select(0, term.bits.flatten().int())
-    total.add_(levels.view(-1, BLOCK).mul_(term.scale_B[:, None]), alpha=factor)
-
-
-@functools.cache
-def _pairs_on(device: torch.device) -> torch.Tensor:
-    """The two values of each byte of codes, at a scale of 1."""
-    with torch.inference_mode(False):
-        codes = torch.arange(256, device=device).to(torch.uint8)
-        scales = torch.ones(512 // BLOCK, dtype=torch.float32, device=device)
-        return from_e3m0(codes, scales, 512).view(-1, 2)

@@ -32,9 +32,9 @@ OFFER_PASSES = {"4 bits": 9, "signs": 5}
 MERGE_PASSES, TERM_PASSES = 8, 0.7
 """Over the 4-byte vector: adding a sum to it and to a second one, and decoding each term."""
 
-PACK_PASSES, PACK_PASSES_OF_A_BIT = 1, 1.5
-"""Over the 4-byte vector whose signs are packed or unpacked: reading the bitmaps, and the code of
-one bit for each value. `benchmarks/overheads/continuous.py` measures a whole round's."""
+ENTRY_PASSES = 30
+"""Over the 4 bytes of one sign that is coded or merged. `benchmarks/overheads/continuous.py`
+measures a whole round's."""
 
 _MOMENTUM_PASSES = 4
 """Over the 4-byte velocity: scale it, add the gradient."""
@@ -107,10 +107,10 @@ def offer_work(numel: int, form: str, num_terms: int) -> Work:
 
 
 def sum_work(numel: int, num_terms: int) -> Work:
-    """Adding so many coded changes to the common model and to the weights."""
+    """Adding so many changes in 4 bits to the common model and to the weights."""
     return Work(memory_bytes=float((MERGE_PASSES + TERM_PASSES * num_terms) * _VALUE * numel))
 
 
-def pack_work(numel: int, nbytes: int) -> Work:
-    """Packing the signs of a vector into so many bytes, or unpacking them."""
-    return Work(memory_bytes=_VALUE * (PACK_PASSES * numel + PACK_PASSES_OF_A_BIT * 8.0 * nbytes))
+def entries_work(num_entries: int) -> Work:
+    """Coding so many selected signs, or adding them to the common model and to the weights."""
+    return Work(memory_bytes=float(ENTRY_PASSES * _VALUE * num_entries))

@@ -6,6 +6,7 @@ Shape suffixes: K kept entries, L layers.
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Sequence
 from types import ModuleType
 
@@ -43,6 +44,18 @@ def _levels_on(device: torch.device) -> torch.Tensor:
         return torch.tensor(levels, dtype=torch.float32, device=device)
 
 
+@functools.cache
+def _bins_on(device: torch.device) -> tuple[torch.Tensor, torch.Tensor]:
+    """The bounds between the 16 values in ascending order, and the byte for each pair of bins. A
+    value on a bound takes the smaller magnitude."""
+    with torch.inference_mode(False):
+        levels = torch.tensor(_MAGNITUDES, dtype=torch.float32, device="cpu")
+        middles = torch.cat([levels[:1], (levels[1:] + levels[:-1]) / 2])
+        bounds = torch.cat([(-middles.flip(0)).nextafter(-levels[-1]), middles[1:]])
+        codes = torch.tensor([*range(15, 7, -1), *range(8)], dtype=torch.uint8, device="cpu")
+        return bounds.to(device), (codes + 16 * codes[:, None]).flatten().to(device)
+
+
 def to_e3m0(x: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     """Codes and scales of a vector, on its device: each value becomes the nearest of 0 and
     ±1, ±1/2 … ±1/64 times the largest magnitude of its block.
@@ -57,12 +70,14 @@ def to_e3m0(x: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         if native:
             native.to_e3m0(x.numpy(), BLOCK, codes.numpy(), scales.numpy())
         return codes, scales
-    sizes = F.pad(x.float(), (0, -count % BLOCK)).view(-1, BLOCK).abs()
-    scales, levels = sizes.amax(dim=1), _levels_on(x.device)[: len(_MAGNITUDES)]
-    sizes /= scales.clamp(min=torch.finfo(torch.float32).tiny)[:, None]
-    codes = torch.bucketize(sizes, (levels[1:] + levels[:-1]) / 2, out_int32=True)
-    signed = codes.view(-1)[:count].to(torch.uint8) + 8 * (x < 0).to(torch.uint8)
-    return pack_bits(signed, 4), scales
+    values = F.pad(x.float(), (0, -count % BLOCK)) if count % BLOCK else x.float()
+    values = values.reshape(-1, BLOCK)
+    scales = torch.linalg.vector_norm(values, math.inf, dim=1)
+    bounds, codes = _bins_on(x.device)
+    shares = values / scales.clamp(min=torch.finfo(torch.float32).tiny)[:, None]
+    bins = torch.bucketize(shares, bounds, out_int32=True).view(-1, 2)[: -(-count // 2)]
+    del shares
+    return codes.index_select(0, torch.add(bins[:, 0], bins[:, 1], alpha=16)), scales
 
 
 def from_e3m0(codes: torch.Tensor, scales: torch.Tensor, count: int) -> torch.Tensor:

@@ -309,7 +309,7 @@ def _transfer_time(situation: Situation, bits: float) -> float:
 
 
 def _coding_time(situation: Situation, form: RoundForm) -> float:
-    passes = _SIGN_PASSES + _PASSES_OF_A_BIT * form.bits if form.density else CODING_PASSES
+    passes = _SIGN_PASSES + _PASSES_OF_A_BIT * form.bits if form.height else CODING_PASSES
     return passes * situation.pass_time
 
 

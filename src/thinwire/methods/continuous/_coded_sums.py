@@ -23,11 +23,11 @@ Buffers: TypeAlias = tuple[torch.Tensor, ...]
 class Form(Protocol[Coded]):
     """How a sum's vectors are coded."""
 
-    def pack(self, comm: Comm, x: Coded) -> Buffers:
+    def pack(self, x: Coded) -> Buffers:
         """Two buffers."""
         ...
 
-    def unpack(self, comm: Comm, buffers: Buffers) -> Coded: ...
+    def unpack(self, buffers: Buffers) -> Coded: ...
 
     def cut(self, x: Coded, num_parts: int) -> list[Coded]: ...
 
@@ -35,8 +35,11 @@ class Form(Protocol[Coded]):
         """Whole vectors whose sum has these parts."""
         ...
 
-    def add_up(self, comm: Comm, terms: Sequence[Coded], part: int, num_parts: int) -> Coded:
-        """The coded sum of one part, with what its earlier sums have left out."""
+    def add_up(
+        self, comm: Comm, terms: Sequence[Coded], part: int, num_parts: int, cut_into: int = 1
+    ) -> Coded:
+        """The coded sum of one part, with what its earlier sums have left out. It will be cut into
+        so many parts. Blocks."""
         ...
 
 
@@ -57,6 +60,28 @@ def _all_to_all(comm: Comm, parts: Sequence[Buffers], tag: str) -> dict[int, Buf
     return {rank: _buffers_from(comm, rank, tag) for rank in others}
 
 
+def _num_owners(between: Comm) -> int:
+    return between.size if between.size > 2 else 1
+
+
+def parts_of_own(comm: Comm) -> int:
+    """Into so many parts the sum cuts this worker's own vector."""
+    levels = levels_of(comm)
+    if levels is None:
+        return _num_owners(comm)
+    return _num_owners(levels.between) if levels.between and levels.inside.size == 1 else 1
+
+
+def share_added_up(comm: Comm) -> float:
+    """The length of the vectors that this worker adds up, over that of a whole one."""
+    levels = levels_of(comm)
+    between = comm if levels is None else levels.between
+    if between is None:
+        return 0.0
+    for_host = levels is not None and levels.inside.size > 1
+    return for_host + (1 / between.size if between.size > 2 else 0.0)
+
+
 def coded_sum(
     comm: Comm, form: Form[Coded], own: Coded, exchange: Exchange = _all_to_all
 ) -> list[Coded]:
@@ -68,15 +93,15 @@ def coded_sum(
         return _sum_between(comm, form, own, exchange)
     inside, between = levels
     if between is None:
-        inside.post(0, Packet(form.pack(comm, own), "gradient"), "codes")
+        inside.post(0, Packet(form.pack(own), "gradient"), "codes")
         buffers = _buffers_from(inside, 0, "terms")
-        return [form.unpack(comm, buffers[at : at + 2]) for at in range(0, len(buffers), 2)]
+        return [form.unpack(buffers[at : at + 2]) for at in range(0, len(buffers), 2)]
     if inside.size > 1:
         came = [_buffers_from(inside, rank, "codes") for rank in range(1, inside.size)]
-        own = form.add_up(comm, [own, *(form.unpack(comm, each) for each in came)], 0, 1)
+        own = form.add_up(comm, [own, *map(form.unpack, came)], 0, 1, _num_owners(between))
     terms = _sum_between(between, form, own, exchange)
     if inside.size > 1:
-        packet = Packet(tuple(x for term in terms for x in form.pack(comm, term)), "gradient")
+        packet = Packet(tuple(x for term in terms for x in form.pack(term)), "gradient")
         for rank in range(1, inside.size):
             inside.post(rank, packet, "terms")
     return terms
@@ -85,10 +110,10 @@ def coded_sum(
 def _sum_between(comm: Comm, form: Form[Coded], own: Coded, exchange: Exchange) -> list[Coded]:
     def swap(parts: Sequence[Coded], tag: str) -> list[Coded]:
         others = {id(part): part for rank, part in enumerate(parts) if rank != comm.rank}
-        packed = {key: form.pack(comm, part) for key, part in others.items()}
+        packed = {key: form.pack(part) for key, part in others.items()}
         came = exchange(comm, [packed.get(id(part), ()) for part in parts], tag)
         return [
-            parts[rank] if rank == comm.rank else form.unpack(comm, came[rank])
+            parts[rank] if rank == comm.rank else form.unpack(came[rank])
             for rank in range(comm.size)
         ]
 

@@ -26,17 +26,24 @@ from thinwire._base.flat import Layer, pieces
 from thinwire._base.scattered import Scattered
 from thinwire.collectives._moves import rank_in_run
 from thinwire.compress.few_bits import BLOCK
-from thinwire.methods.continuous._coded_changes import Coded, Round, code, is_finite, merge
+from thinwire.methods.continuous._coded_changes import (
+    Coded,
+    Round,
+    code,
+    is_dense,
+    is_finite,
+    merge,
+)
 from thinwire.methods.outer import outside
 from thinwire.wire.base import Comm
 from thinwire.wire.staging import HostCopy, copied_to, on_accelerator
 
-_LARGEST = 1 << 23
-"""Values of a fragment. That bounds the temporaries of coding, and lets a copy go to pinned
-memory."""
+_SMALL, _LARGE = 1 << 23, 1 << 25
+"""Values of a fragment. Each costs a GPU about fifty launches in a round, so they are large where
+there is room for their temporaries. A copy of a small one goes to pinned memory."""
 
-_TEMPORARIES = 6
-"""Float32 copies of a fragment that coding it on a GPU needs at once."""
+_TEMPORARIES = 4
+"""Float32 copies of a fragment that coding or merging it on a GPU needs at once, at most."""
 
 _ROOM = 0.25
 """The part of a GPU's spare memory that the method may take. The script's peak may still grow."""
@@ -46,26 +53,33 @@ _BACKLOG = 6
 itself."""
 
 
-def parts_of(numel: int, least: int) -> list[slice]:
-    """The fragments' places, which begin with a block of the codes.
+def parts_of(numel: int, least: int, are_large: bool = True) -> list[slice]:
+    """The fragments' places, which begin with a block of the codes. There are at least `least`,
+    unless that would make them smaller than the small ones.
 
-    >>> [part.stop for part in parts_of(1000, 3)], parts_of(10, 4)
-    ([256, 512, 1000], [slice(0, 10, None)])
+    >>> [len(parts_of(millions * 10**6, 4)) for millions in (1, 20, 124, 1000)]
+    [1, 2, 4, 30]
     """
     blocks = -(-numel // BLOCK)
-    count = min(max(least, -(-numel // _LARGEST)), blocks)
+    count = max(min(least, numel // _SMALL), -(-numel // (_LARGE if are_large else _SMALL)))
     starts = [blocks * index // count * BLOCK for index in range(count)]
     return [slice(start, stop) for start, stop in zip(starts, [*starts[1:], numel], strict=True)]
 
 
-def has_room(params_P: torch.Tensor, parts: Sequence[slice]) -> bool:
-    """Whether the parameters are on a GPU that can also hold θ, a backlog, and the coding."""
+def has_room(params_P: torch.Tensor, parts: Sequence[slice], added_up: float = 0.0) -> bool:
+    """Whether the parameters are on a GPU that can also hold θ, and a backlog or the coding.
+
+    Args:
+        params_P: the worker's weights.
+        parts: the fragments' places.
+        added_up: the share of the model whose sums the GPU should add up too, in another stream.
+    """
     if not on_accelerator(params_P):
         return False
-    longest = max(part.stop - part.start for part in parts)
-    value_bytes = max(params_P.element_size(), 4)
-    needed = value_bytes * (2 * len(params_P) + _TEMPORARIES * longest)
-    return needed <= _ROOM * spare_memory(params_P.device)
+    temporaries = _TEMPORARIES * max(part.stop - part.start for part in parts)
+    values = len(params_P) + max(len(params_P), temporaries)
+    values += added_up * len(params_P) + min(added_up, 1) * temporaries
+    return max(params_P.element_size(), 4) * values <= _ROOM * spare_memory(params_P.device)
 
 
 @dataclass(eq=False, kw_only=True)
@@ -77,24 +91,28 @@ class Offer:
         num_steps: those since its last offer.
         averages: the part of an average that it counts for, which is 1 unless it has few signs.
         worth: the most steps that count as averaged by it.
-        density: the share of the weights whose signs travel, or 0 if all travel in 4 bits.
+        height: of its tables of signs, or 0 if all weights travel in 4 bits.
+        num_parts: the tables of each fragment.
         gain: multiplies the coded change.
         share: the worker's weight in the sum.
         shares: all workers' samples in a step.
         coded: the change of each fragment.
         weights: the worker's fragments, until the task has coded them.
+        is_sent: False if the sum has had to leave it out.
     """
 
     step: int
     num_steps: int
     averages: float
     worth: float
-    density: float
+    height: int
+    num_parts: int
     gain: float
     share: float
     shares: Sequence[int]
     coded: list[Coded] = field(default_factory=list)
     weights: list[HostCopy] = field(default_factory=list)
+    is_sent: bool = True
 
     def share_among(self, living: Comm) -> float:
         """The worker's weight in a sum over these ranks. The weights must still add up to 1."""
@@ -107,6 +125,11 @@ class Offer:
 class _Sum(NamedTuple):
     terms: Sequence[Round]
     own: Offer | None
+
+    @property
+    def is_thin(self) -> bool:
+        changes = (change for term in self.terms for change in term if change)
+        return (self.own is None or self.own.height > 0) and not any(map(is_dense, changes))
 
 
 class CommonModel:
@@ -192,7 +215,8 @@ class CommonModel:
         """
         with self._lock:
             self.averaged = self._arrived
-            if self._correction_P is not None or frozen or self._is_apart:
+            needs_spans = frozen and not all(total.is_thin for total in self._sums)
+            if self._correction_P is not None or needs_spans or self._is_apart:
                 lateness = 0.0 if self._has_jumped else _lateness(self._newest_own, step)
                 self._has_jumped = False
                 self._absorb(comm)
@@ -201,7 +225,8 @@ class CommonModel:
             while self._sums:
                 total = self._sums.popleft()
                 lateness = _lateness(total.own, step)
-                slope += lateness * self._add(comm, total, params_P, grad_P if lateness else None)
+                grad = grad_P if lateness else None
+                slope += lateness * self._add(comm, total, params_P, grad, frozen)
             return slope
 
     def _correct(
@@ -305,17 +330,24 @@ class CommonModel:
             self._add(comm, self._sums.popleft(), self._correction_P, None)
 
     def _add(
-        self, comm: Comm, total: _Sum, x_P: torch.Tensor, grad_P: Scattered | None
+        self,
+        comm: Comm,
+        total: _Sum,
+        x_P: torch.Tensor,
+        grad_P: Scattered | None,
+        frozen: Sequence[Layer] = (),
     ) -> torch.Tensor | float:
         own: Sequence[Coded | None] = [None] * len(self.parts)
         if total.own is not None and total.own in self._offers:
             self._offers.remove(total.own)
-            own = total.own.coded
+            own = total.own.coded if total.own.is_sent else own
         slope = 0.0
         for part, coded, *changes in zip(self.parts, own, *total.terms, strict=True):
             grad = None if grad_P is None else grad_P[part]
             terms = [*filter(None, changes)]
-            slope += merge(comm, self.theta_P[part], terms, x_P[part], coded, grad)
+            edges = [edge - part.start for x in frozen for edge in (x.start, x.stop)]
+            edges = [min(max(edge, 0), part.stop - part.start) for edge in edges]
+            slope += merge(comm, self.theta_P[part], terms, x_P[part], coded, grad, edges)
         return slope
 
     def _add_to_mirror(self, comm: Comm, terms: Sequence[Round], mirror_P: torch.Tensor) -> None:
@@ -328,7 +360,8 @@ class CommonModel:
             if self._correction_P is not None:
                 x = x + self._correction_P[part]
             sent = [other.coded[number] for other in earlier]
-            offer.coded.append(code(comm, x, self.theta_P[part], sent, offer.density, offer.gain))
+            form = offer.height, offer.num_parts, offer.gain
+            offer.coded.append(code(comm, x, self.theta_P[part], sent, *form))
 
 
 def _lateness(own: Offer | None, step: int) -> float:

@@ -100,6 +100,9 @@ class Gap:
 
     Args:
         state: the fields of `Wait`, in main memory. It is updated in place.
+
+    Attributes:
+        calm_steps: for so many of the last steps, the gap has been calm without a break.
     """
 
     def __init__(self, state: torch.Tensor):
@@ -110,6 +113,7 @@ class Gap:
         self._last_loss: float | None = None
         self._num_losses = 0
         self._gap = self._steps = self._trend = 0.0
+        self.calm_steps = 0.0
 
     @property
     def wait(self) -> Wait:
@@ -187,6 +191,7 @@ class Gap:
                 wait = Wait(length=wait.length)
                 self._gap = self._steps = 0.0
         self._state[:] = wait
+        self.calm_steps = self.calm_steps + steps if self.is_calm else 0.0
 
 
 def _device(x: torch.Tensor | float) -> torch.device | str:

@@ -30,8 +30,9 @@ class Continuous(Method):
     Update rule: worker r sends `c_r = round(x_r − θ)`, without what it has under way. When the sum
     `Δ = Σ_r s_r · c_r` has arrived, `θ ← θ + Δ` and `x_r ← x_r + Δ − c_r`. Here s_r is the worker's
     share of a step's samples. So x_r is always the common model θ plus what has yet to arrive. A
-    worker that has no new step sends nothing. With signs, `round` gives the largest entries 1.5
-    times their mean size, and all others zero. One dense round then ends the training, unless a
+    worker that has no new step sends nothing. With signs, `round` reads the weights as a table. It
+    gives the largest entry of each column 1.5 times the mean size of its neighbours, and all others
+    zero. One dense round then ends the training, unless a
     decaying learning rate has let the signs catch up.
 
     It is no paper's method, but draws on six. The fragments and their 4 bits are from Streaming
@@ -45,8 +46,9 @@ class Continuous(Method):
             the lead over a worker that pauses.
         min_steps: a worker begins a round at most once in so many steps. More than 1 saves time
             for coding, but the merge then comes later. It doesn't hold while the steps wait.
-        fragments: the least number of parts of the model that are coded apart. Most signs of
-            one have a common size. A large model gets more.
+            Steps of under 20 ms share a round by themselves, while the loss doesn't suffer.
+        fragments: the least number of parts of the model that are coded apart, as far as each
+            has 8 million weights. A large model gets more. Smaller ones need less memory.
         lr_scale: multiplies the learning rate of the local steps, as in `localsgd`. With unequal
             batches, a worker's rate also goes with the square root of its batch.
         pace: with "speed", faster workers take more steps. With "equal" they never get more work.

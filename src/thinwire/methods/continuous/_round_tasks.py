@@ -27,7 +27,7 @@ import torch
 from thinwire import collectives
 from thinwire.errors import DeadlineError
 from thinwire.methods.continuous._coded_changes import Changes, Rests, Round, scaled
-from thinwire.methods.continuous._coded_sums import coded_sum
+from thinwire.methods.continuous._coded_sums import coded_sum, parts_of_own
 from thinwire.methods.continuous._common_model import CommonModel, Offer
 from thinwire.methods.continuous._gap import Gap, GapReport
 from thinwire.methods.continuous._jumps import Jump, agree_on_jump
@@ -159,12 +159,14 @@ class Rounds:
         model: gets the sums.
         steering: gets the timings and all ranks' readings.
         gap: gets all ranks' reports.
+        rests: gets what this rank's sums of parts leave out.
         dtype: of the worker's weights.
 
     Attributes:
         status: is written by the worker.
         held_until: the time up to which no round sends, since the script is in a collective.
         num_begun: the rounds that this rank has begun.
+        num_parts: into which the next sum will cut an offer.
         has_ended: whether its worker begins no further one.
         needs_dense_round: whether some rank has a rest, and all have taken their last steps.
         speed_of_all: all workers' samples over this one's.
@@ -173,10 +175,13 @@ class Rounds:
         jump_lock: is held while a jump is given to the model, and `settled` is replaced.
     """
 
-    def __init__(self, model: CommonModel, steering: Steering, gap: Gap, dtype: torch.dtype):
+    def __init__(
+        self, model: CommonModel, steering: Steering, gap: Gap, rests: Rests, dtype: torch.dtype
+    ):
         self.status = Status()
         self.held_until = 0.0
         self.num_begun = 0
+        self.num_parts = 1
         self.has_ended = False
         self.needs_dense_round = False
         self.speed_of_all = 0.0
@@ -195,7 +200,8 @@ class Rounds:
         self._ending = 0  # the last round whose sum has come
         self._num_done = 0
         self._last_allowed = math.inf
-        self._rests: dict[int, Rests] = {}
+        self._rests = rests
+        self._num_living = 0
 
     def connect(self, comm: Comm, name: str) -> None:
         """Time the link, and start the listener. All workers call. Blocks."""
@@ -389,16 +395,20 @@ class Rounds:
         model = self._model
         own = model.changes_of(comm, offer)
         counts = [part.stop - part.start for part in model.parts]
-        density = self._steering.form.density if offer is None else offer.density
-        device = "meta" if model.theta_P.is_meta else "cpu"
+        height = self._steering.form.height if offer is None else offer.height
 
         def sum_among(living: Comm) -> list[Round]:
-            if living.size not in self._rests:  # the parts of the sum have other owners now
-                self._rests = {living.size: {}}
-            share = 0.0 if offer is None else offer.share_among(living)
-            sent = [change and scaled(change, share) for change in own]
-            form = Changes(counts, self._rests[living.size], density, device)
-            return coded_sum(living, form, sent, transfer.exchange)
+            if living.size != self._num_living:  # the parts of the sum have other owners now
+                self._num_living = living.size
+                self._rests.vectors.clear()
+                self.num_parts = parts_of_own(living)
+            sent: Round = [None] * len(own)
+            if offer is not None:
+                # Signs can't be cut for other owners. They stay in the weights, for a later offer.
+                offer.is_sent = not height or parts_of_own(living) in (1, offer.num_parts)
+                if offer.is_sent:
+                    sent = [change and scaled(change, offer.share_among(living)) for change in own]
+            return coded_sum(living, Changes(counts, self._rests, height), sent, transfer.exchange)
 
         return among_survivors(comm, sum_among)
 
@@ -430,8 +440,7 @@ class Rounds:
     def _settle_jump(self, comm: Comm, round_number: int) -> None:
         """Make the loaded weights the common model. All ranks' tasks call. Blocks."""
         # Now, since a rank that is done sooner may send its next change before this one is done.
-        for rests in self._rests.values():
-            rests.clear()
+        self._rests.vectors.clear()
         jump = self._unsettled_jump(self.settled)
         agreement = agree_on_jump(comm, jump, self._model.theta_P, self._dtype)
         if agreement is None:

@@ -29,6 +29,11 @@ _LEAST_SECONDS, _JITTER = 0.04, 0.005
 """On the real wire, a round's bytes get at least the first, and each timing loses the second. A
 busy processor, or Python's turns between threads, would otherwise pass for a narrow link."""
 
+_WIDEST_SPACING, _CALM_STEPS = 8, 16
+"""A round costs a few milliseconds of Python, whatever it carries. So steps that are shorter than
+`_LEAST_SECONDS` share one, up to so many. Each further step needs so many calm ones beforehand: a
+later merge bears only a lower learning rate, and the gap must have time to show that."""
+
 _PROBED_SHARE, _MOST_PROBED = 1 / 16, 1 << 19
 """The first timing sends this share of a dense round, and at most so many bytes."""
 
@@ -125,12 +130,24 @@ class Steering:
         if transfer.byte_time is not None:
             self._bit_times.append(transfer.byte_time * self._numel / 8)
 
+    def spacing(self, step: float, calm_steps: float) -> int:
+        """The steps from one offer to the next.
+
+        Args:
+            step: the seconds from one step of the ranks to the next, or 0.
+            calm_steps: the steps since a round has last mattered to the loss; see `Gap`.
+        """
+        wanted = self._least_seconds / step if step else 0
+        allowed = min(1 + calm_steps / _CALM_STEPS, _WIDEST_SPACING, self.settings.max_steps / 4)
+        return max(int(min(wanted, allowed)), self.settings.min_steps)
+
     def choose(
         self,
         step: float,
         is_waiting: bool = False,
         has_soared: bool = False,
         is_thrifty: bool = False,
+        spacing: int = 1,
     ) -> RoundForm:
         """The form of the next offer.
 
@@ -139,13 +156,14 @@ class Steering:
             is_waiting: whether each step waits for its own round.
             has_soared: see `waiting_bits`.
             is_thrifty: whether more bytes would slow the steps, and hardly lower the loss.
+            spacing: the steps from one offer to the next.
         """
         self.form = choose_form(
             step=step,
             latency=self.latency,
             bit_time=self._bit_time,
             headers=header_bits(self._numel, len(self.readings)),
-            min_steps=self.settings.min_steps,
+            min_steps=max(spacing, self.settings.min_steps),
             max_steps=self.settings.max_steps,
             least=waiting_bits(step, self._bit_time, has_soared) if is_waiting else 0.0,
             most=thrifty_bits(step, self._numel) if is_thrifty else math.inf,

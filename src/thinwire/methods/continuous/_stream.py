@@ -19,6 +19,7 @@ Shape suffixes: P all parameters.
 from __future__ import annotations
 
 import contextlib
+import enum
 import functools
 import itertools
 import math
@@ -35,9 +36,11 @@ from thinwire._base.flat import digest
 from thinwire._base.observing import explain, tell
 from thinwire._base.scattered import Scattered
 from thinwire._base.thin_rounds import AVERAGE_BITS, COMPILED_FROM
+from thinwire.compress.changes import prepare_device
 from thinwire.errors import DeadlineError, NonFiniteError, ThinwireError
 from thinwire.methods.base import Method
-from thinwire.methods.continuous._coded_changes import prepare_changes
+from thinwire.methods.continuous._coded_changes import Rests, prepare_changes
+from thinwire.methods.continuous._coded_sums import share_added_up
 from thinwire.methods.continuous._common_model import CommonModel, Offer, has_room, parts_of
 from thinwire.methods.continuous._edits import Edit, EditWatch
 from thinwire.methods.continuous._gap import Gap, Wait
@@ -57,7 +60,7 @@ from thinwire.units import format_time
 from thinwire.wire._survivors import among_survivors
 from thinwire.wire.base import Comm
 from thinwire.wire.hosts import ranks_by_host
-from thinwire.wire.staging import HostCopy
+from thinwire.wire.staging import HostCopy, on_accelerator
 from thinwire.worker import Worker
 
 _LONGEST_HOLD = 0.05
@@ -101,6 +104,23 @@ class Settings(Limits, Protocol):
     def follows_speed(self) -> bool: ...
 
 
+class Stage(enum.Enum):
+    """Where a stream is.
+
+    UNCONNECTED ──► OVERLAPPING ◄──► WAITING ──► ENDING
+                         └─────────────────────────▲
+    """
+
+    UNCONNECTED = enum.auto()
+    """Before the end of the first step."""
+    OVERLAPPING = enum.auto()
+    """The rounds run beside the following steps, and are merged late."""
+    WAITING = enum.auto()
+    """Each step waits for its own round; see `_gap.py`."""
+    ENDING = enum.auto()
+    """The worker has taken its last step."""
+
+
 class Stream:
     """One worker's part in the averaging. It connects at the first step, and ends with the block.
 
@@ -128,7 +148,7 @@ class Stream:
         # Only a script can edit the weights.
         is_script = isinstance(w.replica, HasPlace)
         self._edits = EditWatch(w.layers, w.params.device) if is_script else None
-        self._is_connected = False
+        self._stage = Stage.UNCONNECTED
         self._number = 0
         self._first_step = w.steps
         self._steps = 0
@@ -144,7 +164,7 @@ class Stream:
         self._num_jumps = 0
         self._zeros = KeptZeros()
         self._merged = Settled()
-        self._is_overdue = self._is_ending = self._is_waiting = False
+        self._is_overdue = False
         self._has_told = self._has_sent_signs = False
         self._has_rest = True
         self._is_saved = False
@@ -159,9 +179,13 @@ class Stream:
         self, kind: type[BaseException] | None, _: BaseException | None, __: TracebackType | None
     ) -> None:
         """A restart or an error ends the program here. It mustn't block, so the rounds go on."""
-        if self._is_connected and not self._rounds.has_ended:
+        if self._stage is not Stage.UNCONNECTED and not self._rounds.has_ended:
             with contextlib.suppress(ThinwireError):  # the connections may be what has failed
                 self._rounds.begin(None, is_last=True)
+
+    @property
+    def _is_waiting(self) -> bool:
+        return self._stage is Stage.WAITING
 
     @property
     def global_steps(self) -> float:
@@ -203,7 +227,7 @@ class Stream:
         self._steps += 1
         self._work += share
         self._share = share
-        if not self._is_connected:
+        if self._stage is Stage.UNCONNECTED:
             self._connect()
         self._grad_P = self._script.scattered_gradient() if self._script else Scattered.of(grad_P)
         self._follow_gap()
@@ -262,7 +286,7 @@ class Stream:
             step=self._global_step,
             jump=self._jump,
             is_overdue=self._is_overdue,
-            is_ending=self._is_ending,
+            is_ending=self._stage is Stage.ENDING,
             has_rest=self._has_rest,
             is_saved=self._is_saved,
             is_by_speed=self._is_by_speed,
@@ -333,7 +357,14 @@ class Stream:
         has_room = (
             self._model.num_offers < self._steering.form.most_rounds and self._rounds.has_room
         )
-        return has_room and self._steps - self._offered >= self._method.min_steps
+        # A rank that asks has ended its spacing sooner, and shouldn't wait for this one's.
+        spacing = self._method.min_steps if self._rounds.is_asked else self._spacing
+        return has_room and self._steps - self._offered >= spacing
+
+    @property
+    def _spacing(self) -> int:
+        """The steps from one offer to the next."""
+        return self._steering.spacing(self._step_time, self._gap.calm_steps)
 
     @property
     def _step_time(self) -> float:
@@ -351,7 +382,8 @@ class Stream:
         w, has_soared = self._w, bool(self._gap.wait.has_soared)
         # Bytes cost the processor, which a GPU's steps don't miss.
         is_thrifty = self._gap.is_calm and w.params.is_cpu and not w.comm.simulated
-        return self._steering.choose(self._step_time, self._is_waiting, has_soared, is_thrifty)
+        step, spacing = self._step_time, self._spacing
+        return self._steering.choose(step, self._is_waiting, has_soared, is_thrifty, spacing)
 
     def _oldest(self) -> float:
         return self._steps - self._model.averaged
@@ -384,9 +416,10 @@ class Stream:
             step=self._steps,
             num_steps=self._steps - self._offered,
             averages=averages,
-            worth=self._method.max_steps * averages if form.density else math.inf,
-            density=form.density,
-            gain=_WAITING_GAIN if form.density and self._is_waiting else 1.0,
+            worth=self._method.max_steps * averages if form.height else math.inf,
+            height=form.height,
+            num_parts=self._rounds.num_parts,
+            gain=_WAITING_GAIN if form.height and self._is_waiting else 1.0,
             share=self._share,
             shares=w.plan.shares,
         )
@@ -394,7 +427,7 @@ class Stream:
             if not self._model.offer(w.comm, w.params, offer):
                 return None
         self._offered = self._steps
-        self._has_sent_signs |= form.density > 0
+        self._has_sent_signs |= form.height > 0
         return offer
 
     def _begin_round(self) -> None:
@@ -405,7 +438,7 @@ class Stream:
     def _take_own_round(self) -> None:
         """Average all steps so far, as far as one round can. Blocks."""
         self._begin_round()
-        if self._jump is None or self._is_ending:
+        if self._jump is None or self._stage is Stage.ENDING:
             self._rounds.wait()
             self._merge()
 
@@ -421,9 +454,10 @@ class Stream:
             self._merge()
 
     def _follow_gap(self) -> None:
-        was_waiting, self._is_waiting = self._is_waiting, bool(self._gap.wait.is_on)
-        if self._is_waiting == was_waiting:
+        stage = Stage.WAITING if self._gap.wait.is_on else Stage.OVERLAPPING
+        if stage is self._stage:
             return
+        self._stage = stage
         step = self._global_step or self._first_step + self._steps
         if self._has_told and not self._w.rank:
             explain(f"from step {step:.0f} on, {'each' if self._is_waiting else 'no'} step waits")
@@ -487,10 +521,10 @@ class Stream:
 
     def flush(self) -> None:
         """Average the last updates, and give all workers the common model. Blocks."""
-        if not self._is_connected:
+        if self._stage is Stage.UNCONNECTED:
             self._connect()
         w, rounds = self._w, self._rounds
-        self._is_ending = True
+        self._stage = Stage.ENDING
         self._publish()
         rounds.wait()
         self._merge()
@@ -520,36 +554,50 @@ class Stream:
             # Each worker has merged other sums, and fragments that differ would travel in float32.
             last._model.absorb(w.comm)
             self._has_told = last._has_told
-        parts = parts_of(len(self._theta), self._method.fragments)
         serial = next(_serial)
         # One host may have to compile the kernels while the others have them. These wait for it
         # here, where their clocks stand still too, and not in a later step.
         with contextlib.nullcontext() if w.comm.simulated else clock.setting_up():
-            # Also with a GPU, the task adds up its part of each sum in main memory.
+            # Also with a GPU, which may lack the room, and whose evaluations need θ on the host.
             prepare_changes(self._theta, COMPILED_FROM)
-            self._number = among_survivors(w.comm, lambda comm: self._agree(comm, parts, serial))
+            self._number, parts = among_survivors(w.comm, lambda comm: self._agree(comm, serial))
         if has_room(w.params, parts):
+            prepare_device(w.params.device)
             self._theta = self._theta.to(w.params.device)
             w.state.theta = self._theta
         self._model = CommonModel(self._theta, parts, w.params.device)
-        self._rounds = Rounds(self._model, self._steering, self._gap, w.params.dtype)
+        rests = Rests(self._device_for_sums(parts))
+        self._rounds = Rounds(self._model, self._steering, self._gap, rests, w.params.dtype)
         with w.phase("merge"):
             self._rounds.connect(w.comm, f"stream {self._number}")
         self._publish()
-        self._is_connected = True
+        self._stage = Stage.OVERLAPPING
         w.under_way[KEY] = self
 
-    def _agree(self, comm: Comm, parts: Sequence[slice], serial: int) -> int:
-        """Give all workers rank 0's state, and return its serial number. Blocks."""
+    def _device_for_sums(self, parts: Sequence[slice]) -> torch.device:
+        """Where the tasks add up the parts that this rank owns."""
+        w = self._w
+        # No second thread may use Apple's GPU, and a simulation has no streams.
+        may_use_gpu = self._theta.is_cuda and not w.comm.simulated
+        if may_use_gpu and has_room(w.params, parts, share_added_up(w.comm)):
+            return self._theta.device
+        return torch.device("meta" if self._theta.is_meta else "cpu")
+
+    def _agree(self, comm: Comm, serial: int) -> tuple[int, list[slice]]:
+        """Give all workers rank 0's state. Returns its serial number, and the fragments. Blocks."""
+        w, numel, least = self._w, len(self._theta), self._method.fragments
+        small, large = parts_of(numel, least, are_large=False), parts_of(numel, least)
+        is_cramped = on_accelerator(w.params) and not has_room(w.params, large)
         # A checkpoint or unfrozen layers may have caught the ranks after different rounds. Any
         # common model will do, since a worker sends its whole difference from it.
-        compares = self._w.steps > 0 and not self._theta.is_meta
-        digests = [int(digest(self._theta[part]), 16) >> 1 if compares else 0 for part in parts]
-        own = torch.tensor([serial, *digests], device="cpu")
-        with self._w.phase("merge"):
+        compares = w.steps > 0 and not self._theta.is_meta
+        digests = [int(digest(self._theta[part]), 16) >> 1 if compares else 0 for part in small]
+        own = torch.tensor([serial, is_cramped, *digests], device="cpu")
+        with w.phase("merge"):
             rows = collectives.all_gather(comm, torch.cat([own, self._found.view(torch.int64)]))
         self._found.view(torch.int64).copy_(rows[0][len(own) :])
-        for index, (part, versions) in enumerate(zip(parts, torch.stack(rows).T[1:], strict=False)):
-            if len(versions.unique()) > 1:
+        serials, are_cramped, *versions = torch.stack(rows).T[: len(own)].tolist()
+        for index, (part, part_versions) in enumerate(zip(small, versions, strict=True)):
+            if len(set(part_versions)) > 1:
                 collectives.broadcast(comm, self._theta[part], 0, tag=("stream", index))
-        return int(rows[0][0])
+        return serials[0], small if any(are_cramped) else large
