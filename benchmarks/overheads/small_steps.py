@@ -12,18 +12,16 @@ isn't timed. It needs Linux, iproute2, and root or user namespaces.
 from __future__ import annotations
 
 import argparse
-import json
 import os
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
-from typing import Any, NamedTuple
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from common._code import ROOT, compile_kernels, measured_code
-from common._hosts import await_end, await_idle_cores, invitation_in
+from common._hosts import await_idle_cores
+from common._pairs import Step, apart, together
 from common._spread import spread
 from common._tables import markdown
 from common.netns import Lab, isolate, why_not
@@ -53,61 +51,6 @@ with open(f"times{dist.get_rank()}.json", "w") as file:
 dist.destroy_process_group()
 """
 
-_QUIET: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stderr": subprocess.STDOUT}
-
-
-class Step(NamedTuple):
-    """A step's seconds: on the wall, and the processor's in the main thread and in all threads."""
-
-    wall: float
-    main_thread: float
-    process: float
-
-
-def _homes(folder: Path) -> list[Path]:
-    """A fresh folder with the script for each of two hosts."""
-    homes = [Path(tempfile.mkdtemp(dir=folder)) for _ in range(2)]
-    for home in homes:
-        (home / "train.py").write_text(SCRIPT, encoding="utf-8")
-    return homes
-
-
-def _mean_step(files: list[Path]) -> Step:
-    first, second = (json.loads(file.read_text(encoding="utf-8")) for file in files)
-    return Step(*((a + b) / 2 for a, b in zip(first, second, strict=True)))
-
-
-def apart(lab: Lab, steps: int, folder: Path) -> Step:
-    """Two plain processes at the same time."""
-    world = {"RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29500"}
-    command = [sys.executable, "train.py", str(steps)]
-    homes = _homes(folder)
-    log = folder / "log"
-    with log.open("w", encoding="utf-8") as output:
-        hosts = [
-            lab.start_on(host, command, cwd=home, env=os.environ | world, stdout=output, **_QUIET)
-            for host, home in enumerate(homes)
-        ]
-        await_end(hosts, log)
-    return _mean_step([home / "times0.json" for home in homes])
-
-
-def together(lab: Lab, steps: int, folder: Path) -> Step:
-    """Two hosts under `thinwire run`, with its defaults."""
-    script = ["train.py", str(steps)]
-    homes = _homes(folder)
-    log = folder / "log"
-    hosts: list[subprocess.Popen[bytes]] = []
-    with log.open("w", encoding="utf-8") as output:
-        for host, home in enumerate(homes):
-            words = ["run", "--hosts", "2", "--no-send"]
-            if host:
-                words = ["join", "--yes", invitation_in(log, hosts[0])]
-            command = [sys.executable, "-m", "thinwire", *words, *script]
-            hosts.append(lab.start_on(host, command, cwd=home, stdout=output, **_QUIET))
-        await_end(hosts, log)
-    return _mean_step([home / f"times{rank}.json" for rank, home in enumerate(homes)])
-
 
 def main() -> None:
     parser = argparse.ArgumentParser(
@@ -130,8 +73,8 @@ def main() -> None:
         if not options.busy:
             await_idle_cores()
         for _ in range(options.repeats):
-            alone = apart(lab, options.steps, Path(name))
-            pairs.append((alone, together(lab, options.steps, Path(name))))
+            alone = apart(lab, SCRIPT, [str(options.steps)], Path(name))
+            pairs.append((alone, together(lab, SCRIPT, [str(options.steps)], Path(name))))
     titles = ("on the wall", "the main thread's processor time", "that of all a rank's threads")
     rows = [
         {

@@ -151,7 +151,7 @@ def test_with_room_only_the_codes_leave_the_gpu(ranks):
 def test_a_gpu_selects_the_signs_and_only_their_codes_leave_it(ranks):
     first, second = (rank["thin"] for rank in ranks)
     assert (first["state"], first["change"].equal(second["change"])) == ("cuda", True)
-    assert 0 < first["to host"] < 0.025  # bytes for each weight: what the link carries
+    assert 0 < first["to host"] < 0.035  # the link carries 0.02, and the rest is samples
     assert first["change"].mean() == pytest.approx(-0.02 * STEPS, rel=0.1)
 
 

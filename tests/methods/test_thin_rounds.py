@@ -111,6 +111,21 @@ def test_rounds_stay_short_and_all_updates_arrive_once(train, hosts):
     assert_all_arrives(ranks)
 
 
+def test_signs_for_other_owners_stay_in_the_weights_and_arrive_later(train, monkeypatch):
+    """As when a joiner is lost while they are under way."""
+    offer, offers = CommonModel.offer, []
+
+    def for_five_owners(model, comm, params, own):
+        if comm.rank == 1 and 20 <= own.step < 24:
+            own.num_parts = 5
+            offers.append(own)
+        return offer(model, comm, params, own)
+
+    monkeypatch.setattr(CommonModel, "offer", for_five_owners)
+    assert_all_arrives(train(4, 4.0))
+    assert [own.is_sent for own in offers] == [False] * 4
+
+
 def test_signs_count_by_their_samples(train):
     assert_all_arrives(train(2, 10.0, shares=(7, 1)), (7, 1))
 

@@ -1,0 +1,143 @@
+"""The loss of thin rounds beside that of another version's, on the same simulated link.
+
+    python benchmarks/choosing/signs.py                          only prints the stored runs
+    python benchmarks/choosing/signs.py --train transformer      about ten minutes
+    python benchmarks/choosing/signs.py --train resnet --cifar CIFAR10
+
+A transformer learns Shakespeare and a ResNet-18 learns CIFAR-10 under `continuous`, on two and four
+ranks, with five seeds. A run is stored under the version of the thinwire that Python imports. So
+run the script once more with another release in PYTHONPATH, and it pairs the seeds of both.
+
+`make bench` leaves this script out: it needs arguments.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import functools
+import io
+import itertools
+import statistics
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+
+import torch
+from torch import nn
+from torchvision.models.resnet import BasicBlock
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+import thinwire
+from choosing._advice_runs import job_for
+from choosing._advice_workloads import Workload
+from common._stored_rows import Row, StoredRows
+from common._tables import markdown
+from thinwire.report.record import Eval, Line
+from thinwire.run.experiment import run_virtual
+from thinwire.tasks.images import Cifar10
+from thinwire.tasks.text import Text
+
+RESULTS = Path(__file__).resolve().parents[1] / "results/signs.jsonl"
+SEEDS = (1, 2, 3, 4, 5)
+
+
+class _Scaled(nn.Module):
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return ((x.float() - 120) / 64).contiguous(memory_format=torch.channels_last)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ResNet18(Cifar10):
+    """With so many channels in its first stage, where the usual one has 64."""
+
+    width: int = 16
+
+    def model(self) -> nn.Module:
+        width = self.width
+        layers = [_Scaled(), nn.Conv2d(3, width, 3, 2, 1, bias=False), nn.BatchNorm2d(width)]
+        layers += [nn.ReLU(), BasicBlock(width, width), BasicBlock(width, width)]
+        for _ in range(3):
+            shortcut = nn.Conv2d(width, 2 * width, 1, 2, bias=False), nn.BatchNorm2d(2 * width)
+            layers.append(BasicBlock(width, 2 * width, 2, nn.Sequential(*shortcut)))
+            width *= 2
+            layers.append(BasicBlock(width, width))
+        return nn.Sequential(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(width, 10))
+
+
+@functools.cache
+def _task(model: str, cifar: Path | None) -> Text | ResNet18:
+    if model == "transformer":
+        return Text(width=128)
+    return ResNet18(data=cifar, train_limit=25_600, test_limit=4000)
+
+
+def train(settings: Row, cifar: Path | None) -> Row:
+    """The final held-out loss, the bytes that the ranks have sent, and whether steps waited."""
+    task, ranks = _task(settings["model"], cifar), settings["ranks"]
+    if settings["model"] == "transformer":
+        work = Workload(task, ranks, 16 // ranks, 400, "adamw", 0.001, 0.1)
+        method = f"continuous:pace=equal:lr_scale={ranks**0.5}"
+    else:
+        work = Workload(task, ranks, 64 // ranks, 400, "sgd", 0.02, 5e-4)
+        method = "continuous:pace=equal"
+    lines: list[Line] = []
+    job = job_for(work, method, settings["exchange"], settings["seed"])
+    with contextlib.redirect_stderr(io.StringIO()) as told:
+        end = run_virtual(job, task, lines.append)
+    loss = [line.loss for line in lines if isinstance(line, Eval)][-1]
+    result = {"loss": round(loss, 5), "seconds": round(end.time, 2)}
+    return result | {"sent": sum(end.sent), "waits": "waits" in told.getvalue()}
+
+
+def table(rows: StoredRows) -> str:
+    """The newest version beside the one before it, where both have run."""
+    runs = {tuple(row["settings"].values()): row["result"] for row in rows.rows()}
+    versions = sorted({key[-1] for key in runs}, key=lambda x: [*map(int, x.split("."))])[-2:]
+    cells = []
+    for setting in sorted({key[:3] for key in runs}):
+        pairs = [[runs.get((*setting, seed, version)) for version in versions] for seed in SEEDS]
+        pairs = [pair for pair in pairs if len(pair) == 2 and all(pair)]
+        if len(pairs) < 2:
+            continue
+        row = dict(zip(("model", "ranks", "steps of a full exchange"), setting, strict=True))
+        row["pairs"] = len(pairs)
+        for index, version in enumerate(versions):
+            losses = [pair[index]["loss"] for pair in pairs]
+            row[version] = f"{statistics.mean(losses):.3f} ± {statistics.stdev(losses):.3f}"
+        above = [100 * (new["loss"] / old["loss"] - 1) for old, new in pairs]
+        error = statistics.stdev(above) / len(above) ** 0.5
+        row["difference, %"] = f"{statistics.mean(above):+.2f} ± {error:.2f}"
+        row["bytes"] = f"{statistics.mean(new['sent'] / old['sent'] for old, new in pairs):.2f} ×"
+        row["runs that waited"] = " and ".join(
+            str(sum(pair[index]["waits"] for pair in pairs)) for index in range(2)
+        )
+        cells.append({name: str(value) for name, value in row.items()})
+    return markdown(cells) if cells else "No seeds are stored for two versions."
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+    parser.add_argument("--train", nargs="*", default=[], choices=["transformer", "resnet"])
+    parser.add_argument("--cifar", type=Path, help="your copy of CIFAR-10")
+    parser.add_argument("--exchange", type=int, nargs="*", default=[400], help="in steps")
+    parser.add_argument("--ranks", type=int, nargs="*", default=[2, 4])
+    parser.add_argument("--seeds", type=int, nargs="*", default=SEEDS)
+    parser.add_argument("--out", type=Path, default=RESULTS, help="keeps the runs")
+    options = parser.parse_args()
+    torch.set_num_threads(1)
+    rows = StoredRows(options.out)
+    grid = options.seeds, options.train, options.ranks, options.exchange
+    for seed, model, ranks, exchange in itertools.product(*grid):
+        settings = {"model": model, "ranks": ranks, "exchange": exchange, "seed": seed}
+        settings["version"] = thinwire.__version__
+        result = rows.get(settings, functools.partial(train, settings, options.cifar))
+        print(*settings.values(), result, file=sys.stderr)
+    print(table(rows))
+
+
+if __name__ == "__main__":
+    main()
