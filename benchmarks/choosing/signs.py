@@ -5,8 +5,8 @@
     python benchmarks/choosing/signs.py --train resnet --cifar CIFAR10
 
 A transformer learns Shakespeare and a ResNet-18 learns CIFAR-10 under `continuous`, on two and four
-ranks, with five seeds. A run is stored under the version of the thinwire that Python imports. So
-run the script once more with another release in PYTHONPATH, and it pairs the seeds of both.
+ranks, with five seeds and no waiting. A run is stored under the version of the thinwire that Python
+imports. Run the script again with another release in PYTHONPATH, and it pairs the seeds of both.
 
 `make bench` leaves this script out: it needs arguments.
 """
@@ -14,10 +14,9 @@ run the script once more with another release in PYTHONPATH, and it pairs the se
 from __future__ import annotations
 
 import argparse
-import contextlib
 import functools
-import io
 import itertools
+import math
 import statistics
 import sys
 from dataclasses import dataclass
@@ -57,7 +56,8 @@ class ResNet18(Cifar10):
     def model(self) -> nn.Module:
         width = self.width
         layers = [_Scaled(), nn.Conv2d(3, width, 3, 2, 1, bias=False), nn.BatchNorm2d(width)]
-        layers += [nn.ReLU(), BasicBlock(width, width), BasicBlock(width, width)]
+        layers += [nn.ReLU(), nn.MaxPool2d(3, 2, 1)]
+        layers += [BasicBlock(width, width), BasicBlock(width, width)]
         for _ in range(3):
             shortcut = nn.Conv2d(width, 2 * width, 1, 2, bias=False), nn.BatchNorm2d(2 * width)
             layers.append(BasicBlock(width, 2 * width, 2, nn.Sequential(*shortcut)))
@@ -74,7 +74,7 @@ def _task(model: str, cifar: Path | None) -> Text | ResNet18:
 
 
 def train(settings: Row, cifar: Path | None) -> Row:
-    """The final held-out loss, the bytes that the ranks have sent, and whether steps waited."""
+    """The final held-out loss, the simulated seconds, and the bytes that the ranks have sent."""
     task, ranks = _task(settings["model"], cifar), settings["ranks"]
     if settings["model"] == "transformer":
         work = Workload(task, ranks, 16 // ranks, 400, "adamw", 0.001, 0.1)
@@ -84,11 +84,9 @@ def train(settings: Row, cifar: Path | None) -> Row:
         method = "continuous:pace=equal"
     lines: list[Line] = []
     job = job_for(work, method, settings["exchange"], settings["seed"])
-    with contextlib.redirect_stderr(io.StringIO()) as told:
-        end = run_virtual(job, task, lines.append)
+    end = run_virtual(job, task, lines.append)
     loss = [line.loss for line in lines if isinstance(line, Eval)][-1]
-    result = {"loss": round(loss, 5), "seconds": round(end.time, 2)}
-    return result | {"sent": sum(end.sent), "waits": "waits" in told.getvalue()}
+    return {"loss": round(loss, 5), "seconds": round(end.time, 2), "sent": sum(end.sent)}
 
 
 def table(rows: StoredRows) -> str:
@@ -110,9 +108,6 @@ def table(rows: StoredRows) -> str:
         error = statistics.stdev(above) / len(above) ** 0.5
         row["difference, %"] = f"{statistics.mean(above):+.2f} ± {error:.2f}"
         row["bytes"] = f"{statistics.mean(new['sent'] / old['sent'] for old, new in pairs):.2f} ×"
-        row["runs that waited"] = " and ".join(
-            str(sum(pair[index]["waits"] for pair in pairs)) for index in range(2)
-        )
         cells.append({name: str(value) for name, value in row.items()})
     return markdown(cells) if cells else "No seeds are stored for two versions."
 
@@ -129,6 +124,10 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=RESULTS, help="keeps the runs")
     options = parser.parse_args()
     torch.set_num_threads(1)
+    # Steps that wait get fuller rounds, and the versions would then send different bytes.
+    for name, module in list(sys.modules.items()):
+        if name.startswith("thinwire.methods.") and name.endswith("._gap"):
+            vars(module)["_LIMIT"] = math.inf
     rows = StoredRows(options.out)
     grid = options.seeds, options.train, options.ranks, options.exchange
     for seed, model, ranks, exchange in itertools.product(*grid):

@@ -1,4 +1,4 @@
-"""With more than two ranks too, a GPU makes a round's bytes and reads them, and its host doesn't."""
+"""With more than two ranks too, a GPU makes a round's bytes and reads them."""
 
 import os
 import warnings
@@ -17,11 +17,11 @@ from thinwire.testing.processes import run_processes
 
 pytestmark = pytest.mark.device
 
-WIDTH, STEPS = 200, 20
+WIDTH, STEPS, IDLE_STEPS = 200, 10, 30
 CASES = {
-    "thin": (_steering.RoundForm(0.5, 11), torch.float32),
+    "thin": (_steering.RoundForm(1.0, 3), torch.float32),
     "dense": (_steering.RoundForm(), torch.float32),
-    "half precision": (_steering.RoundForm(0.5, 11), torch.bfloat16),
+    "half precision": (_steering.RoundForm(1.0, 3), torch.bfloat16),
 }
 
 
@@ -47,24 +47,26 @@ def trained(rank, form, dtype):
         mock.patch.object(_coded_changes, "add_changes", add_changes),
     ):
         tw.distribute(net, optimizer, method="continuous", pace="equal", progress=False)
-        for step in range(STEPS):
+        for step in range(STEPS + IDLE_STEPS):
             if step == STEPS // 2:
                 net[1].requires_grad_(False)
                 frozen = net[1].detach().clone()
+            if step == STEPS:  # the rounds catch up
+                optimizer.param_groups[0]["lr"] = 0.0
             optimizer.zero_grad()
             sum((weights * gradient).sum() for weights in net).backward()
             optimizer.step()
         stays = net[1].equal(frozen)
         num_sums = len(running[0].worker.under_way["stream"]._rounds._rests.vectors)
+        in_steps = set(places)  # the last mean is found on the host
         tw.finish()
     weights = torch.stack([*net]).detach().float().cpu()
-    return {"weights": weights, "places": places, "sums": num_sums, "frozen stays": stays}
+    return {"weights": weights, "places": in_steps, "sums": num_sums, "frozen stays": stays}
 
 
 def host(rank, size):
     warnings.simplefilter("ignore")
-    # Three hosts, of which the first has two ranks. All share the one GPU.
-    os.environ.update(THINWIRE_HOST_ID=str(max(rank - 1, 0)), LOCAL_RANK="0")
+    os.environ["LOCAL_RANK"] = "0"  # all share the one GPU
     outcomes = {name: trained(rank, *case) for name, case in CASES.items()}
     return outcomes | {"differences": differences_from_the_cpu() if rank == 0 else None}
 
@@ -91,7 +93,8 @@ def differences_from_the_cpu():
 
 @pytest.fixture(scope="module")
 def ranks():
-    outcomes = run_processes(host, 4, deadline=180)
+    env_of = [{"THINWIRE_HOST_ID": name, "THINWIRE_HOSTS": "1"} for name in "aabc"]
+    outcomes = run_processes(host, 4, env_of=env_of, deadline=180)
     assert all(isinstance(outcome, dict) for outcome in outcomes), outcomes
     return outcomes
 
@@ -101,8 +104,9 @@ def test_all_ranks_end_with_the_mean_of_their_steps(ranks, name):
     weights = [rank[name]["weights"] for rank in ranks]
     assert all(x.equal(weights[0]) for x in weights)
     expected = STEPS * sum(map(moves, range(4))) / 4
-    # The last round rounds what the signs have left to 4 bits.
-    assert (weights[0][0] - expected).norm() < 0.12 * expected.norm()
+    assert (weights[0][0] - expected).norm() < 0.03 * expected.norm()
+    # The last round brings what a frozen layer has left unsent, in 4 bits.
+    assert (weights[0][1] - expected / 2).norm() < 0.25 * expected.norm() / 2
 
 
 @pytest.mark.parametrize("name", CASES)

@@ -205,6 +205,14 @@ def test_weights_get_the_sum_in_place_of_their_own_change(
     torch.testing.assert_close((theta, x, product), expected, rtol=1e-5, atol=1e-4)
 
 
+def test_signs_spend_no_entry_on_frozen_weights(in_both_forms):
+    x, theta = noise(3000), torch.zeros(3000)
+    x[:2000] *= 100
+    change = code(COMM, x, theta, [], 3, frozen=[0, 2000]).change
+    x[:2000] = 0
+    assert bytes_of(change) == bytes_of(change_of(x, 3))
+
+
 def test_signs_leave_frozen_weights_alone_and_reach_their_common_model():
     x, theta = noise(3000), noise(3000, 1)
     own, other = code(COMM, x, theta, [], 3), change_of(noise(3000, 2), 3)

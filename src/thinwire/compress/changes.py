@@ -91,6 +91,7 @@ def code_difference(
     terms: Sequence[Change],
     height: int,
     num_parts: int = 1,
+    frozen: Sequence[int] = (),
 ) -> Change:
     """Code `x − theta − Σ terms` on the device of `x`, which isn't empty.
 
@@ -100,6 +101,7 @@ def code_difference(
         terms: in main memory, or on that device.
         height: of the tables of signs, or 0 for all values in 4 bits.
         num_parts: that have a table each.
+        frozen: the starts and ends of spans that count as unchanged.
     """
     count = x.numel()
     for term in terms:
@@ -107,8 +109,8 @@ def code_difference(
     native = _kernels_for(len(terms), x if theta is None else theta, x)
     if native is not None:
         # The form changes seldom, so a kernel reads only terms of the form that it writes.
-        if any(_parts_in(term) != (num_parts if height else 0) for term in terms):
-            x, theta, terms = _difference(x, theta, terms, count), None, ()
+        if frozen or any(_parts_in(term) != (num_parts if height else 0) for term in terms):
+            x, theta, terms = _difference(x, theta, terms, count, frozen), None, ()
         if height:
             return _signs_natively(native, x, theta, terms, height, num_parts)
         scale_B = np.empty(blocks_in(count), np.float32)
@@ -116,10 +118,10 @@ def code_difference(
         native.code_e3m0(*_words(x), _floats(theta), _table(terms), bits.reshape(-1), scale_B)
         return Blocks(bits, scale_B)
     if height:
-        padded = _difference(x, theta, terms, room_for(count, height, num_parts))
+        padded = _difference(x, theta, terms, room_for(count, height, num_parts), frozen)
         change = to_signs(padded.float(), count, height, num_parts)
     else:
-        codes, scale_B = to_e3m0(_difference(x, theta, terms, BLOCK * blocks_in(count)))
+        codes, scale_B = to_e3m0(_difference(x, theta, terms, BLOCK * blocks_in(count), frozen))
         change = Blocks(codes.view(-1, CODE_BYTES), scale_B)
     if x.is_cpu:
         return change._replace(bits=change.bits.numpy(), scale_B=change.scale_B.numpy())
@@ -134,7 +136,11 @@ def _parts_in(term: Change) -> int:
 
 
 def _difference(
-    x: torch.Tensor, theta: torch.Tensor | None, terms: Sequence[Change], length: int
+    x: torch.Tensor,
+    theta: torch.Tensor | None,
+    terms: Sequence[Change],
+    length: int,
+    frozen: Sequence[int],
 ) -> torch.Tensor:
     """A new vector, which is filled up to this length with zeros."""
     count = len(x)
@@ -155,6 +161,8 @@ def _difference(
             place_TK, sign_TBC = _entries(term, change)
             value_TK = _values(sign_TBC, term.scale_B, change)
             change.index_add_(0, place_TK.view(-1), value_TK.view(-1), alpha=-1)
+    for start, stop in zip(frozen[::2], frozen[1::2], strict=True):
+        change[start:stop].zero_()
     return padded
 
 

@@ -61,7 +61,7 @@ class BackwardWatch:
         """The gradients are zero again."""
         self._loss = self._norm = None
 
-    def take(self, optimizer: torch.optim.Optimizer) -> Backward:
+    def take(self, optimizer: torch.optim.Optimizer, needs_shrinkage: bool = True) -> Backward:
         """What is known of the step that the optimizer has just taken."""
         loss, before = self._loss, self._norm
         self.clear()
@@ -70,7 +70,7 @@ class BackwardWatch:
         rate = sum((x for x in rates if x is not None), 0.0)
         if loss is None:
             return Backward(rate=rate)
-        if before is None or (now := self._sample_norm()) is None:
+        if before is None or not needs_shrinkage or (now := self._sample_norm()) is None:
             return Backward(loss, rate)
         return Backward(loss, rate, (before / now).nan_to_num(1.0, math.inf))
 

@@ -304,9 +304,9 @@ class LoopBody:
         """See `Script`."""
         return self.flat.scattered_grad()
 
-    def take_backward(self) -> Backward:
+    def take_backward(self, has_slope: bool) -> Backward:
         """See `Script`."""
-        return self.backward.take(self.optimizer)
+        return self.backward.take(self.optimizer, has_slope)
 
     def say(self, text: str) -> None:
         """Print a line on each host, and record it. All ranks call."""

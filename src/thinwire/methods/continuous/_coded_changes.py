@@ -120,6 +120,7 @@ def code(
     height: int,
     num_parts: int = 1,
     gain: float = 1.0,
+    frozen: Sequence[int] = (),
 ) -> Coded:
     """Code `x − theta − Σ sent`, where `x` may be in half precision.
 
@@ -131,10 +132,11 @@ def code(
         height: of the tables of signs, or 0 for all values in 4 bits.
         num_parts: into which the sum will cut the change.
         gain: multiplies the change.
+        frozen: see `code_difference`.
     """
     earlier = [coded.change for coded in sent]
     _charge_offer(comm, len(x), earlier, height)
-    change = _coded(x, theta, earlier, height, num_parts)
+    change = _coded(x, theta, earlier, height, num_parts, frozen)
     return Coded(change if gain == 1 else scaled(change, gain))
 
 
@@ -184,10 +186,15 @@ def _with_values(changes: Sequence[Change]) -> list[Blocks | Signs]:
 
 
 def _coded(
-    x: torch.Tensor, theta: torch.Tensor | None, sent: Sequence[Change], height: int, num_parts: int
+    x: torch.Tensor,
+    theta: torch.Tensor | None,
+    sent: Sequence[Change],
+    height: int,
+    num_parts: int,
+    frozen: Sequence[int] = (),
 ) -> Change:
     if not x.is_meta:
-        return code_difference(x, theta, _with_values(sent), height, num_parts)
+        return code_difference(x, theta, _with_values(sent), height, num_parts, frozen)
     if not height:
         return _Layout(blocks_in(len(x)))
     return _Layout(table_of(len(x), height, num_parts).num_blocks, height, 0, num_parts, num_parts)

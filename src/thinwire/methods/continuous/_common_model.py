@@ -94,6 +94,7 @@ class Offer:
         height: of its tables of signs, or 0 if all weights travel in 4 bits.
         num_parts: the tables of each fragment.
         gain: multiplies the coded change.
+        frozen: the layers that it leaves out.
         share: the worker's weight in the sum.
         shares: all workers' samples in a step.
         coded: the change of each fragment.
@@ -108,6 +109,7 @@ class Offer:
     height: int
     num_parts: int
     gain: float
+    frozen: Sequence[Layer]
     share: float
     shares: Sequence[int]
     coded: list[Coded] = field(default_factory=list)
@@ -345,8 +347,7 @@ class CommonModel:
         for part, coded, *changes in zip(self.parts, own, *total.terms, strict=True):
             grad = None if grad_P is None else grad_P[part]
             terms = [*filter(None, changes)]
-            edges = [edge - part.start for x in frozen for edge in (x.start, x.stop)]
-            edges = [min(max(edge, 0), part.stop - part.start) for edge in edges]
+            edges = _edges(frozen, part)
             slope += merge(comm, self.theta_P[part], terms, x_P[part], coded, grad, edges)
         return slope
 
@@ -360,8 +361,23 @@ class CommonModel:
             if self._correction_P is not None:
                 x = x + self._correction_P[part]
             sent = [other.coded[number] for other in earlier]
-            form = offer.height, offer.num_parts, offer.gain
+            form = offer.height, offer.num_parts, offer.gain, _edges(offer.frozen, part)
             offer.coded.append(code(comm, x, self.theta_P[part], sent, *form))
+
+
+def _edges(layers: Sequence[Layer], part: slice) -> list[int]:
+    """Where each run of these layers starts and ends in a fragment."""
+    edges: list[int] = []
+    for layer in layers:
+        start, stop = max(layer.start, part.start), min(layer.stop, part.stop)
+        if start >= stop:
+            continue
+        if edges and edges[-1] == start - part.start:
+            edges.pop()
+        else:
+            edges.append(start - part.start)
+        edges.append(stop - part.start)
+    return edges
 
 
 def _lateness(own: Offer | None, step: int) -> float:

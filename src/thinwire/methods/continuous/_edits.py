@@ -138,7 +138,7 @@ class EditWatch:
 
     def _sample(self, params_P: torch.Tensor) -> HostCopy:
         index_LS = self._index_LS if params_P.is_cpu else self._device_index_LS
-        return HostCopy(params_P[index_LS].float())
+        return HostCopy(params_P.take(index_LS).float())
 
 
 def _distance(first_LS: torch.Tensor, second_LS: torch.Tensor) -> torch.Tensor:

@@ -146,19 +146,20 @@ class Stream:
         self._rest = Rest()
         self._script = w.replica if isinstance(w.replica, Script) else None
         # Only a script can edit the weights.
-        is_script = isinstance(w.replica, HasPlace)
-        self._edits = EditWatch(w.layers, w.params.device) if is_script else None
+        self._placed = w.replica if isinstance(w.replica, HasPlace) else None
+        self._edits = EditWatch(w.layers, w.params.device) if self._placed else None
         self._stage = Stage.UNCONNECTED
         self._number = 0
         self._first_step = w.steps
         self._steps = 0
         self._offered = 0  # the step of the last offer
+        self._told = 0  # the last step of which the other ranks have heard
         self._paced_until = 0
         self._step_began: float | None = None
         self._work = 0.0
         self._share = 1 / w.size
         self._global_step = 0.0
-        self._grad_P: Scattered | None = None
+        self._grad_P: torch.Tensor | None = None  # during `end_step`
         self._slope: torch.Tensor | float = 0.0
         self._jump: Jump | None = None
         self._num_jumps = 0
@@ -221,15 +222,15 @@ class Stream:
         assert self._step_began is not None
         self._steering.note_step(w.comm.now() - self._step_began)
         self._zeros.end_step(w.params)
-        if isinstance(w.replica, HasPlace):
-            self._look_for_jump(w.replica.place.step)
-            self._global_step = w.replica.place.step
+        if self._placed is not None:
+            self._look_for_jump(self._placed.place.step)
+            self._global_step = self._placed.place.step
         self._steps += 1
         self._work += share
         self._share = share
         if self._stage is Stage.UNCONNECTED:
             self._connect()
-        self._grad_P = self._script.scattered_gradient() if self._script else Scattered.of(grad_P)
+        self._grad_P = grad_P
         self._follow_gap()
         if self._is_waiting:
             with w.phase("compute"):  # or a GPU's queue would count as a wait for the link
@@ -237,7 +238,10 @@ class Stream:
             self._rounds.wait()
         self._merge()
         # What the waits below add to the slope counts for the next step.
-        backward = self._script.take_backward() if self._script else Backward(w.loss, w.replica.lr)
+        if self._script is None:
+            backward = Backward(w.loss, w.replica.lr)
+        else:
+            backward = self._script.take_backward(has_slope=isinstance(self._slope, torch.Tensor))
         self._gap.note_step(share, self._slope, backward)
         self._slope = 0.0
         if self._is_waiting:
@@ -388,6 +392,11 @@ class Stream:
     def _oldest(self) -> float:
         return self._steps - self._model.averaged
 
+    def _gradient(self) -> Scattered | None:
+        if self._grad_P is None:
+            return None
+        return self._script.scattered_gradient() if self._script else Scattered.of(self._grad_P)
+
     def _merge(self) -> None:
         w, rounds = self._w, self._rounds
         with rounds.jump_lock:
@@ -396,7 +405,7 @@ class Stream:
                 return
             if self._model.has_news:
                 with w.phase("merge"):
-                    arguments = w.params, w.frozen, self._grad_P, self._steps
+                    arguments = w.params, w.frozen, self._gradient(), self._steps
                     self._slope = self._slope + self._model.merge(w.comm, *arguments)
         self._jump = None
         self._is_overdue = False
@@ -420,6 +429,8 @@ class Stream:
             height=form.height,
             num_parts=self._rounds.num_parts,
             gain=_WAITING_GAIN if form.height and self._is_waiting else 1.0,
+            # No merge shrinks a frozen layer's difference, so it would hold its columns for good.
+            frozen=w.frozen if form.height else (),
             share=self._share,
             shares=w.plan.shares,
         )
@@ -496,6 +507,12 @@ class Stream:
         """Wait while this worker is too far ahead of another. Blocks."""
         comm, steering, max_steps = self._w.comm, self._steering, self._method.max_steps
         tag = ("place", self._number)
+        # Steps that are too short for a round each are too short for a message each.
+        spacing = self._spacing
+        untold = min(spacing, _LEAD) - 1 if spacing > self._method.min_steps else 0
+        if self._steps - self._told <= untold:
+            return
+        self._told = self._steps
         for rank in self._places:
             comm.post(rank, numbers_packet(self._steps), tag)
         for rank in self._places:
@@ -503,7 +520,7 @@ class Stream:
             # A lead over a faster rank comes from that rank's pause, and shrinks by itself.
             lead = max_steps
             if step and step >= steering.reading.step:
-                lead = min(_LEAD + steering.round_seconds / step, max_steps)
+                lead = min(_LEAD + untold + steering.round_seconds / step, max_steps)
             while (ahead := self._steps - self._places[rank]) > lead:
                 # A rank that pauses may be saving, and then needs this one's next step.
                 patience = 0.0 if rank in self._paused else _PAUSE * step + steering.round_seconds

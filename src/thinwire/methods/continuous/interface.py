@@ -44,8 +44,8 @@ class Script(Protocol):
         """The gradient of the step that the optimizer has just taken."""
         ...
 
-    def take_backward(self) -> Backward:
-        """What belongs to the gradient of the step that the optimizer has just taken."""
+    def take_backward(self, has_slope: bool) -> Backward:
+        """What belongs to that gradient. Its shrinkage is only measured if a merge has used it."""
         ...
 
     def say(self, text: str) -> None:
