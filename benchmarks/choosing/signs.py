@@ -1,4 +1,4 @@
-"""The loss of thin rounds beside that of another version's, on the same simulated link.
+"""The loss of thin rounds beside that of another version's, at equal bits, in simulation.
 
     python benchmarks/choosing/signs.py                          only prints the stored runs
     python benchmarks/choosing/signs.py --train transformer      about ten minutes
@@ -33,6 +33,7 @@ from choosing._advice_runs import job_for
 from choosing._advice_workloads import Workload
 from common._stored_rows import Row, StoredRows
 from common._tables import markdown
+from thinwire._base.thin_rounds import choose_form
 from thinwire.report.record import Eval, Line
 from thinwire.run.experiment import run_virtual
 from thinwire.tasks.images import Cifar10
@@ -40,6 +41,8 @@ from thinwire.tasks.text import Text
 
 RESULTS = Path(__file__).resolve().parents[1] / "results/signs.jsonl"
 SEEDS = (1, 2, 3, 4, 5)
+_EXCHANGE = 10
+"""Steps of a full exchange. Each round then ends within a step."""
 
 
 class _Scaled(nn.Module):
@@ -73,6 +76,17 @@ def _task(model: str, cifar: Path | None) -> Text | ResNet18:
     return ResNet18(data=cifar, train_limit=25_600, test_limit=4000)
 
 
+def _fix_rounds(bits: float) -> None:
+    """Give all rounds so many bits for each weight, and let no step wait for a fuller one."""
+    limits = {"headers": 0.0, "min_steps": 1, "max_steps": 10_000, "most": bits}
+    form = choose_form(step=1.0, latency=0.0, bit_time=0.5 / bits, **limits)
+    for name, module in list(sys.modules.items()):  # releases differ in where these lie
+        if name.startswith("thinwire.methods.") and name.endswith("._gap"):
+            vars(module)["_LIMIT"] = math.inf
+        if name.startswith("thinwire.methods.") and name.endswith("._steering"):
+            vars(module)["choose_form"] = lambda **_: form
+
+
 def train(settings: Row, cifar: Path | None) -> Row:
     """The final held-out loss, the simulated seconds, and the bytes that the ranks have sent."""
     task, ranks = _task(settings["model"], cifar), settings["ranks"]
@@ -83,7 +97,8 @@ def train(settings: Row, cifar: Path | None) -> Row:
         work = Workload(task, ranks, 64 // ranks, 400, "sgd", 0.02, 5e-4)
         method = "continuous:pace=equal"
     lines: list[Line] = []
-    job = job_for(work, method, settings["exchange"], settings["seed"])
+    _fix_rounds(settings["bits"])
+    job = job_for(work, method, _EXCHANGE, settings["seed"])
     end = run_virtual(job, task, lines.append)
     loss = [line.loss for line in lines if isinstance(line, Eval)][-1]
     return {"loss": round(loss, 5), "seconds": round(end.time, 2), "sent": sum(end.sent)}
@@ -99,7 +114,7 @@ def table(rows: StoredRows) -> str:
         pairs = [pair for pair in pairs if len(pair) == 2 and all(pair)]
         if len(pairs) < 2:
             continue
-        row = dict(zip(("model", "ranks", "steps of a full exchange"), setting, strict=True))
+        row = dict(zip(("model", "ranks", "bits for each weight"), setting, strict=True))
         row["pairs"] = len(pairs)
         for index, version in enumerate(versions):
             losses = [pair[index]["loss"] for pair in pairs]
@@ -118,20 +133,16 @@ def main() -> None:
     )
     parser.add_argument("--train", nargs="*", default=[], choices=["transformer", "resnet"])
     parser.add_argument("--cifar", type=Path, help="your copy of CIFAR-10")
-    parser.add_argument("--exchange", type=int, nargs="*", default=[400], help="in steps")
+    parser.add_argument("--bits", type=float, nargs="*", default=[0.05], help="of each weight")
     parser.add_argument("--ranks", type=int, nargs="*", default=[2, 4])
     parser.add_argument("--seeds", type=int, nargs="*", default=SEEDS)
     parser.add_argument("--out", type=Path, default=RESULTS, help="keeps the runs")
     options = parser.parse_args()
     torch.set_num_threads(1)
-    # Steps that wait get fuller rounds, and the versions would then send different bytes.
-    for name, module in list(sys.modules.items()):
-        if name.startswith("thinwire.methods.") and name.endswith("._gap"):
-            vars(module)["_LIMIT"] = math.inf
     rows = StoredRows(options.out)
-    grid = options.seeds, options.train, options.ranks, options.exchange
-    for seed, model, ranks, exchange in itertools.product(*grid):
-        settings = {"model": model, "ranks": ranks, "exchange": exchange, "seed": seed}
+    grid = options.seeds, options.train, options.ranks, options.bits
+    for seed, model, ranks, bits in itertools.product(*grid):
+        settings = {"model": model, "ranks": ranks, "bits": bits, "seed": seed}
         settings["version"] = thinwire.__version__
         result = rows.get(settings, functools.partial(train, settings, options.cifar))
         print(*settings.values(), result, file=sys.stderr)
