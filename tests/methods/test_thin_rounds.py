@@ -238,11 +238,11 @@ def test_a_step_waits_for_at_most_six_steps_of_bytes_unless_the_gap_has_soared()
     assert steering.round_seconds == pytest.approx(100)
 
 
-@pytest.mark.parametrize(("bit_time", "bits"), [(0.1, 0.48), (1.0, 0.17), (0.01, DENSE_BITS)])
+@pytest.mark.parametrize(("bit_time", "bits"), [(0.6, 0.48), (6.0, 0.17), (0.06, DENSE_BITS)])
 def test_thrifty_signs_dont_fill_a_link_whose_bytes_would_slow_the_steps(bit_time, bits):
     steering = Steering(10**7, Continuous(), is_simulated=False)
-    steering.readings = {0: Reading(0.2, bit_time), 1: Reading(0.2)}
-    assert steering.choose(0.2, is_thrifty=True).bits == pytest.approx(bits, abs=0.01)
+    steering.readings = {0: Reading(1.2, bit_time), 1: Reading(1.2)}
+    assert steering.choose(1.2, is_thrifty=True).bits == pytest.approx(bits, abs=0.01)
 
 
 def test_a_busy_processor_makes_no_round_of_short_steps_thin():

@@ -48,8 +48,9 @@ _RETURN = 1.2
 _GROWTH = 2
 """The most by which a round outgrows the last. A shaper lets a short burst pass at once."""
 
-_BYTE_SECONDS = 5e-9
-"""The processor time for a byte that is sent or received, in TLS, the kernel and the packing."""
+_BYTE_SECONDS = 30e-9
+"""The processor time for a byte of signs that is sent or received. A sixth is for TLS and the kernel,
+and the rest for coding and merging its entries."""
 
 _SPARE_SHARE, _THRIFTY_BITS = 0.03, 0.3
 """The share of a step that bytes may cost while they are hardly needed, but for so many bits."""
@@ -165,8 +166,8 @@ def waiting_bits(step: float, bit_time: float, has_soared: bool = False) -> floa
 def thrifty_bits(step: float, numel: int) -> float:
     """The bits for each weight that don't slow a step which computes on the same processor.
 
-    >>> [round(thrifty_bits(0.2, millions * 10**6), 2) for millions in (1, 11, 80)]
-    [4.8, 0.44, 0.3]
+    >>> [round(thrifty_bits(2.0, millions * 10**6), 2) for millions in (1, 11, 80)]
+    [8.0, 0.73, 0.3]
     """
     return max(_SPARE_SHARE * step / (2 * numel / 8 * _BYTE_SECONDS), _THRIFTY_BITS)
 

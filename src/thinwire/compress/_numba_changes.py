@@ -42,10 +42,10 @@ _INFINITY = 255 << 23
 _TERMS = f"UniTuple(Tuple((uint8[:, ::1], float32[::1])), {MOST_TERMS})"
 
 
-def _borrowing(signature: str) -> Any:
+def _borrowing(signature: str, *fast: str) -> Any:
     """For a function that allocates nothing. It then needn't count the references to its arrays,
     which takes longer than a chunk's arithmetic."""
-    options: dict[str, Any] = {"_nrt": False}  # numba's stubs lack it
+    options: dict[str, Any] = {"_nrt": False, "fastmath": set(fast)}  # the stubs lack `_nrt`
     return numba.njit(signature, cache=True, nogil=True, error_model="numpy", **options)
 
 
@@ -145,7 +145,7 @@ def _add_terms(chunk, start, terms, first, stop, factor):
                 add_e3m0_lanes(chunk, at + lane, bits, row + lane // 2, scale)
 
 
-@_compiled("float64(float32[::1], float32[::1])", "reassoc")
+@_borrowing("float64(float32[::1], float32[::1])", "reassoc")
 def _dot(a, b):
     total = 0.0
     for i in range(a.size):
@@ -403,7 +403,8 @@ def _take_entries(row, start, places, values):
         target, first = row[done : done + count], np.int32(start + done)
         own_places, own_values = places[column:], values[column:]
         for i in range(count):
-            target[i] -= own_values[i] if own_places[i] == np.int32(first + i) else np.float32(0)
+            value = own_values[i]  # outside the choice, or the loop would branch
+            target[i] -= value if own_places[i] == np.int32(first + i) else np.float32(0)
         done += count
 
 
@@ -417,7 +418,7 @@ def _keep_larger(row, number, keys, rows):
         rows[i] = number if is_larger else rows[i]
 
 
-@_compiled("float32(uint32[::1], int32[::1], int64, uint8[::1], float32[::1])", "reassoc")
+@_borrowing("float32(uint32[::1], int32[::1], int64, uint8[::1], float32[::1])", "reassoc")
 def _write_block(keys, rows, code_bits, bits, sizes):
     """Write a block's codes, and return its size."""
     total = 0.0
@@ -425,19 +426,25 @@ def _write_block(keys, rows, code_bits, bits, sizes):
         sizes[i] = np.uint32(keys[i] >> 1).view(np.float32)
         total += sizes[i]
     least = np.float32(total * (LEAST_SIZE / keys.size))
-    total, count, mask = 0.0, 0, np.int32((1 << code_bits) - 1)
+    mask = np.int32((1 << code_bits) - 1)
     for i in range(keys.size):
-        is_kept = sizes[i] > least
-        total += sizes[i] * np.float32(is_kept)
-        count += is_kept
-        code = rows[i] if keys[i] & 1 else np.int32(-rows[i])
-        rows[i] = code & mask if is_kept else 0
-    num_codes = 64 // code_bits
+        is_kept, row = sizes[i] > least, rows[i]
+        sizes[i] *= np.float32(is_kept)
+        code = row if keys[i] & 1 else np.int32(-row)
+        rows[i] = np.int32(code & mask) if is_kept else np.int32(0)
+    total, count = 0.0, 0
+    for i in range(keys.size):
+        total += sizes[i]
+        count += rows[i] != 0
+    words = sizes[: 2 * _WORDS].view(np.int64)
     for number in range(_WORDS):
-        word = 0
-        for lane in range(num_codes):
-            word |= np.int64(rows[np.uint64(lane * _WORDS + number)]) << 64 - code_bits * (lane + 1)
-        store_word(bits, 8 * number, word)
+        words[number] = 0
+    for lane in range(64 // code_bits):
+        codes = rows[lane * _WORDS :]
+        for number in range(_WORDS):
+            words[number] |= np.int64(codes[number]) << 64 - code_bits * (lane + 1)
+    for number in range(_WORDS):
+        store_word(bits, 8 * number, words[number])
     return np.float32(total * OVERSHOOT / max(count, 1))
 
 

@@ -26,13 +26,13 @@ known threshold 2."""
 ROUND_PASSES = {"none": (3, 5), "bf16": (3, 4), "fp16": (6, 5), "int8": (10, 5)}
 """Over the 4-byte vector, by form: rounding it to the nearest, and widening and adding it."""
 
-OFFER_PASSES = {"4 bits": 9, "signs": 5}
+OFFER_PASSES = {"4 bits": 9, "signs": 6}
 """Over the 4-byte vector, by form: coding its difference from another one."""
 
 MERGE_PASSES, TERM_PASSES = 8, 0.7
 """Over the 4-byte vector: adding a sum to it and to a second one, and decoding each term."""
 
-ENTRY_PASSES = 30
+ENTRY_PASSES = 23
 """Over the 4 bytes of one sign that is coded or merged. `benchmarks/overheads/continuous.py`
 measures a whole round's."""
 

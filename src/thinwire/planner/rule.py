@@ -52,8 +52,8 @@ VALUE_BYTES = round(DENSE_BITS / 8, 3)
 CODING_PASSES = 20
 """Encoding, decoding and merging take as long as so many passes over the parameters."""
 
-_SIGN_PASSES, _PASSES_OF_A_BIT = 17, 3
-"""The same for signs: finding and merging them, and coding a bit of them for each parameter."""
+_SIGN_PASSES, _PASSES_OF_A_BIT = 6, 23
+"""The same for signs: selecting them, and coding and merging a bit of them for each parameter."""
 
 STATE_BYTES = 12
 """In main memory, for each parameter: the common model in float32, and the fragments on their way.
