@@ -93,7 +93,7 @@ def vector(kind, count):
 
 
 @pytest.mark.parametrize("num_parts", [1, 4])
-@pytest.mark.parametrize("bits", [0.02, 0.05, 0.3, 0.5, 0.9, 1.08])
+@pytest.mark.parametrize("bits", [0.02, 0.05, 0.3, 0.5, 0.85, 1.08])
 def test_signs_take_the_bits_that_their_height_was_chosen_for(bits, num_parts):
     count, height = 2_000_000, height_for(bits)
     _, body = form_of([count]).pack([change_of(noise(count), height, num_parts)])

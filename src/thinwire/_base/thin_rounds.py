@@ -196,11 +196,11 @@ MOST_SIGN_BITS = bits_of(LEAST_HEIGHT)
 
 
 def _ladder() -> list[int]:
-    """Eight heights for each doubling, without those that take more bits than a lower one. Ranks
-    that have measured about the same then have equal tables, which are decoded at once."""
+    """Eight heights for each doubling, without those that save hardly any bits beside a lower one.
+    Ranks that have measured about the same then have equal tables, which are decoded at once."""
     heights = [LEAST_HEIGHT]
     while (height := heights[-1]) < MOST_HEIGHT:
-        while bits_of(height) >= bits_of(heights[-1]):
+        while bits_of(height) > 0.97 * bits_of(heights[-1]):
             height += 1 << max((height + 1).bit_length() - 4, 0)
         heights.append(height)
     return heights
