@@ -99,7 +99,7 @@ def test_the_plan_charges_them_alike():
 
 def test_every_charged_kind_is_known():
     at_memory_rate = {"round_work": ["int8"], "widen_work": ["int8"], "offer_work": ["signs", 1]}
-    at_memory_rate |= {"sum_work": [2], "entries_work": [100]}
+    at_memory_rate |= {"sum_work": [2], "entries_work": []}
     further = {"factor_work": [2], **at_memory_rate}
     made: dict[str, Work] = {
         name: make(1000, *further.get(name, []))

@@ -49,8 +49,8 @@ _GROWTH = 2
 """The most by which a round outgrows the last. A shaper lets a short burst pass at once."""
 
 _BYTE_SECONDS = 30e-9
-"""The processor time for a byte of signs that is sent or received. A sixth is for TLS and the kernel,
-and the rest for coding and merging its entries."""
+"""The processor time for a byte of signs that is sent or received. A sixth is for TLS and the
+kernel, and the rest for coding and merging its entries."""
 
 _SPARE_SHARE, _THRIFTY_BITS = 0.03, 0.3
 """The share of a step that bytes may cost while they are hardly needed, but for so many bits."""
