@@ -39,11 +39,6 @@ from thinwire.wire.staging import HostCopy
 
 _SCALE_BYTES = 4
 
-_SUM_GAIN, _LOW_HEIGHT = 1.08, 7
-"""Multiplies the signs of a sum whose table is at most so high. What a sum leaves out is late for
-all ranks, and the largest of so few entries has smaller neighbours that lower its size. Without it,
-a regression on four ranks ended up to 8 % higher. In higher tables it only adds noise."""
-
 
 class _Layout(NamedTuple):
     """What a round's head says of a change. In a simulation without values, it is the change.
@@ -339,8 +334,6 @@ class Changes(NamedTuple):
         for first in range(0, len(terms), MOST_TERMS):
             add_changes(total, _with_values(terms[first : first + MOST_TERMS]))
         change = _coded(total, None, [], self.height, cut_into)
-        if 0 < self.height <= _LOW_HEIGHT:
-            change = scaled(change, _SUM_GAIN)
         add_changes(total, _with_values([scaled(change, -1)]))
         return Coded(change)
 
