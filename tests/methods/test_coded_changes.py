@@ -107,7 +107,7 @@ def test_the_thinnest_signs_have_a_table(in_both_forms):
     assert got[x.abs().argmax()] != 0
 
 
-@pytest.mark.parametrize("height", [3, 7, 47])
+@pytest.mark.parametrize("height", [2, 3, 7, 47])
 @pytest.mark.parametrize("kind", ["noise", "equal", "few values", "mostly zero", "heavy tails"])
 def test_each_column_sends_its_largest_entry_unless_that_is_small(kind, height):
     x = vector(kind, 100_000)

@@ -14,8 +14,9 @@ from thinwire.cluster import Site
 from thinwire.compress.few_bits import BLOCK
 from thinwire.errors import WorkerFailedError
 from thinwire.methods import Continuous
-from thinwire.methods.continuous._coded_changes import is_finite
+from thinwire.methods.continuous._coded_changes import Changes, is_finite
 from thinwire.methods.continuous._common_model import CommonModel
+from thinwire.methods.continuous._gap import Gap, Wait
 from thinwire.methods.continuous._rest import Rest
 from thinwire.methods.continuous._round_tasks import Rounds
 from thinwire.methods.continuous._steering import Reading, Steering
@@ -124,6 +125,20 @@ def test_signs_for_other_owners_stay_in_the_weights_and_arrive_later(train, monk
     monkeypatch.setattr(CommonModel, "offer", for_five_owners)
     assert_all_arrives(train(4, 4.0))
     assert [own.is_sent for own in offers] == [False] * 4
+
+
+@pytest.mark.parametrize(("hosts", "height"), [("abcd", 2), ("aab", 3)])
+def test_the_sums_of_waiting_hosts_get_fuller_signs(train, monkeypatch, hosts, height):
+    add_up, seen = Changes.add_up, set()
+
+    def spy(form, *args):
+        seen.add(form.height)
+        return add_up(form, *args)
+
+    monkeypatch.setattr(Changes, "add_up", spy)
+    monkeypatch.setattr(Gap, "wait", Wait(is_on=True, steps_left=STEPS))
+    assert_all_arrives(train(len(hosts), 4.0, hosts=hosts))
+    assert min(seen - {0}) == height
 
 
 def test_signs_count_by_their_samples(train):

@@ -19,7 +19,7 @@ import torch
 
 from thinwire._base.captures import outside_captures
 from thinwire._base.scattered import Scattered
-from thinwire._base.thin_rounds import LEAST_HEIGHT, MOST_HEIGHT, SIGN_BYTES
+from thinwire._base.thin_rounds import MOST_HEIGHT, SIGN_BYTES
 from thinwire.compress._native import load_change_kernels
 from thinwire.compress._signs import Signs, part_length, table_of
 from thinwire.compress.changes import (
@@ -343,7 +343,7 @@ def _is_possible(layout: _Layout) -> bool:
     if layout.num_blocks <= 0 or not layout.height:
         return layout == _Layout(max(layout.num_blocks, 0))
     has_parts = 0 <= layout.first < layout.first + layout.num_tables <= layout.num_parts < 1 << 16
-    return has_parts and LEAST_HEIGHT <= layout.height <= MOST_HEIGHT
+    return has_parts and 1 < layout.height <= MOST_HEIGHT
 
 
 def _unpacked(layout: _Layout, data: np.ndarray) -> Blocks | Signs:

@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 import torch
 
 from thinwire import collectives
+from thinwire._base.thin_rounds import LEAST_HEIGHT
 from thinwire.errors import DeadlineError
 from thinwire.methods.continuous._coded_changes import Changes, Rests, Round, scaled
 from thinwire.methods.continuous._coded_sums import coded_sum, parts_of_own
@@ -35,6 +36,7 @@ from thinwire.methods.continuous._steering import Reading, Steering
 from thinwire.methods.continuous._transfers import Transfer
 from thinwire.wire._survivors import among_survivors, lost_ranks, post_to_all
 from thinwire.wire.base import ANY, Arrival, Comm, Task
+from thinwire.wire.hosts import ranks_by_host
 from thinwire.wire.packet import Packet
 
 _NUM_KEYS = 16
@@ -408,9 +410,18 @@ class Rounds:
                 offer.is_sent = not height or parts_of_own(living) in (1, offer.num_parts)
                 if offer.is_sent:
                     sent = [change and scaled(change, offer.share_among(living)) for change in own]
-            return coded_sum(living, Changes(counts, self._rests, height), sent, transfer.exchange)
+            form = Changes(counts, self._rests, self._height_of_sums(living, height))
+            return coded_sum(living, form, sent, transfer.exchange)
 
         return among_survivors(comm, sum_among)
+
+    def _height_of_sums(self, living: Comm, height: int) -> int:
+        """What the owner of a part leaves out is late for all ranks, and waiting ranks can't bear
+        that. Its table then gets a row less, for a quarter more bytes in the round."""
+        num_hosts = len(ranks_by_host(living.hosts)) or living.size
+        if height == LEAST_HEIGHT and self.status.is_waiting and num_hosts > 2:
+            return height - 1
+        return height
 
     def _take_in(self, comm: Comm, news: dict[int, _News]) -> None:
         self._steering.readings = {rank: each.reading for rank, each in news.items()}
