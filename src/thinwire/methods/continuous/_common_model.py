@@ -42,7 +42,7 @@ _SMALL, _LARGE = 1 << 23, 1 << 25
 """Values of a fragment. Each costs a GPU about fifty launches in a round, so they are large where
 there is room for their temporaries. A copy of a small one goes to pinned memory."""
 
-_TEMPORARIES = 4
+_TEMPORARIES = 6
 """Float32 copies of a fragment that coding or merging it on a GPU needs at once, at most."""
 
 _ROOM = 0.25
