@@ -245,7 +245,8 @@ def test_continuous_has_no_rounds_to_which_the_advice_could_refer():
         tw.finish()
     assert len(costs(told)) == (not tw.rank())
     for text in costs(told):
-        assert (text.endswith("Make that call less often"), "round" in text) == (True, False)
+        assert text.endswith("Unless the training needs that call, make it less often")
+        assert "round" not in text
 
 
 def test_a_collective_is_timed_until_the_device_has_done_it(monkeypatch):

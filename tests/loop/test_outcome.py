@@ -65,7 +65,9 @@ def test_more_samples_are_not_passed_off_as_saved_time():
     details = summarize(hosts, same_samples=False).details
     assert "With all 800 samples, a alone would take at most about 80 s." in details
     assert "×" not in fixed
-    assert "only if the script takes fewer steps" in summarize(hosts, same_samples=None).details
+    assert "unless it divides its batch" in fixed
+    unknown = summarize(hosts, same_samples=None).details
+    assert "only if the script takes fewer steps than on one host, or divides its batch" in unknown
 
 
 def test_a_long_training_whose_samples_cannot_be_counted_is_not_called_short():

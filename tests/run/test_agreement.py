@@ -205,6 +205,14 @@ def test_a_script_that_may_have_divided_its_batch_is_not_told_that_it_grows(monk
     assert text.endswith("their batches have 8 samples together. An epoch has 3 batches")
 
 
+@pytest.mark.parametrize("schedule", [None, SimpleNamespace(fixed_steps=True)])
+def test_a_script_that_may_have_divided_its_batch_is_not_denied_its_gain(schedule):
+    facts = Facts(division=source_of(DataLoader(range(20), 4), 2).division, steps=40)
+    text = describe_change([facts] * 2, schedule)
+    assert "saves no time, unless it divides its batch by the number of ranks" in text
+    assert "grows" not in text
+
+
 def test_a_batch_sampler_of_the_script_gets_no_exact_length():
     class WholeBatches(torch.utils.data.BatchSampler):
         def __iter__(self):

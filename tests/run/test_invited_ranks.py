@@ -204,7 +204,7 @@ report(rows=torch.cat(trainer.predict(model, loader)).tolist(), test=trainer.tes
     code, output, reports = hosts(tmp_path, script)
     assert code == 0, output
     assert reports == [{"rows": list(range(8)), "test": [{"mean": 3.5, "total": 28.0}]}] * 2
-    assert "An epoch has 2 steps instead of 4. If the script is written for one PC" in output
+    assert "An epoch has 2 steps, where one rank would take 4 with its batch. If the" in output
 
 
 @pytest.mark.usefixtures("frameworks")
@@ -227,7 +227,7 @@ trainer.evaluate(rows)
     from safetensors.torch import load_file
 
     _, output, reports = hosts(tmp_path, script)
-    assert "from 8 to 16 samples. The script's 3 steps stay" in output
+    assert "have 16 samples together. The script's 3 steps stay" in output
     assert "saved no time" in output
     assert "DDP sends the whole model" not in output
     (file,) = tmp_path.glob("a/rescued-*/adapter_model.safetensors")

@@ -1,13 +1,10 @@
-"""Reads the variables of a script's running functions, and finds the files of their code."""
+"""Reads the variables of a script's running functions, and finds the modules of their code."""
 
 from __future__ import annotations
 
-import functools
 import inspect
 import sys
-import sysconfig
 from collections.abc import Iterator
-from pathlib import PurePath
 from types import FrameType, FunctionType, ModuleType
 from typing import Any
 
@@ -22,14 +19,6 @@ def variables_of(frame: FrameType) -> list[tuple[str, Any]]:
     if is_copy and sys.getrefcount(names) <= 3:
         names.clear()
     return found
-
-
-@functools.cache
-def is_installed(file: str) -> bool:
-    """Whether a file belongs to a library or to Python itself."""
-    path = PurePath(file)
-    is_in_site = not {"site-packages", "dist-packages"}.isdisjoint(path.parts)
-    return is_in_site or path.is_relative_to(sysconfig.get_path("stdlib"))
 
 
 def homes_of(value: Any) -> Iterator[dict[str, Any]]:

@@ -18,9 +18,10 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils.data import BatchSampler, DistributedSampler
 
+from thinwire._base.own_code import is_installed
 from thinwire._base.torch_internals import SCRIPTED, is_called_by_compiled, tree_leaves
 from thinwire.collectives._backend.estimates import repeating_for_lost
-from thinwire.loop.base._frames import is_installed, variables_of
+from thinwire.loop.base._frames import variables_of
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._model_hooks import add_forward_pre_hook
 from thinwire.loop.observer._observer import observer

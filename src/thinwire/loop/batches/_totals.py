@@ -29,6 +29,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from thinwire._base.own_code import is_installed
 from thinwire.loop.base._code import (
     Code,
     Function,
@@ -39,7 +40,7 @@ from thinwire.loop.base._code import (
     updated_by,
     walk,
 )
-from thinwire.loop.base._frames import homes_of, is_installed, variables_of
+from thinwire.loop.base._frames import homes_of, variables_of
 from thinwire.loop.core._division import Cause, Obstacle
 
 _LONGEST = 1 << 19

@@ -16,7 +16,8 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from thinwire.loop.base._frames import homes_of, is_installed, variables_of
+from thinwire._base.own_code import is_installed
+from thinwire.loop.base._frames import homes_of, variables_of
 
 _MOST_OBJECTS = 20_000
 """The nearest ones are looked at, which takes some hundredths of a second."""

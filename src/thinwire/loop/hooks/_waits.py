@@ -189,9 +189,10 @@ def _site(name: str, frame: FrameType | None) -> tuple[str, str, str] | None:
         known = (r for key, r in REMEDIES.items() if key == code.co_name or module.endswith(key))
         remedy = remedy or next(known, "")
         frame = frame.f_back
-    otherwise = worded(
-        code="Make that call {seldom}",
-        flags="If an option of the script says how often, set it to {interval}",
+    # Nothing here tells a sum for a log from one that normalizes the loss.
+    otherwise = "Unless the training needs that call, " + worded(
+        code="make it {seldom}",
+        flags="look for an option that says how often it is made, and set that to {interval}",
     )
     # On a GPU that pass has a thread of its own, in which the script has no frame.
     return name, place or "the backward pass", remedy or otherwise

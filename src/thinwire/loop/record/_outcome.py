@@ -327,7 +327,7 @@ def summarize(
     if same_samples is False:
         own_samples = samples * len(fastest.ranks) / len(ranks)
         verdict += (
-            ". The script fixes its steps, so they added samples and saved no time: "
+            ". The script fixes its steps, so unless it divides its batch, they saved no time: "
             f"{fastest.name} alone would take at most about "
             f"{_duration(fastest.seconds_alone(ranks, own_samples, later_steps))}."
         )
@@ -365,7 +365,10 @@ def summarize(
         ddps = _seconds_of_ddp(ranks, ddps_exchanges) + scripts_waits
         verdict += f" DDP would take about {_duration(ddps)} or more."
     if same_samples is None and gain >= _HELPS:
-        details += " The hosts save time only if the script takes fewer steps than on one host."
+        details += (
+            " The hosts save time only if the script takes fewer steps than on one host, or "
+            "divides its batch by the number of ranks."
+        )
     return Summary(
         verdict=verdict,
         details=details,

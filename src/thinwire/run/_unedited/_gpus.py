@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from torch.overrides import TorchFunctionMode
 
+from thinwire._base.own_code import package_of
 from thinwire._base.patching import patch, substitute
 
 _RESOLVERS = (
@@ -45,11 +46,6 @@ def caller() -> FrameType:
     while frame.f_back is not None and frame.f_globals.get("__name__") in _WRAPPERS:
         frame = frame.f_back
     return frame
-
-
-def package_of(frame: FrameType) -> str:
-    """The outermost name of the frame's module."""
-    return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
 def renumber_functions(true_index: Callable[[int], int]) -> None:

@@ -17,9 +17,8 @@ from __future__ import annotations
 import contextlib
 import inspect
 import os
-import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import timedelta
 from types import FrameType
 from typing import Any
@@ -29,12 +28,13 @@ import torch
 from torch.distributed import PrefixStore  # pyright: ignore[reportPrivateImportUsage]
 from torch.distributed.rendezvous import rendezvous
 
+from thinwire._base.own_code import is_programs, is_scripts_own, package_of
 from thinwire._base.patching import patch
 from thinwire._base.system.kind import HAS_LIBUV
 from thinwire._base.torch_internals import code_that_asks, fold_in_graphs
 from thinwire.errors import InputError
 from thinwire.run._unedited._fallback import Fallback, Level
-from thinwire.run._unedited._gpus import caller, package_of, renumber_functions, renumber_tensors
+from thinwire.run._unedited._gpus import caller, renumber_functions, renumber_tensors
 from thinwire.run._unedited._mailbox import TURN, Mailbox
 from thinwire.run._unedited.restart import request_restart
 from thinwire.wire._address import names_loopback
@@ -51,6 +51,9 @@ _OPENERS = (
 """The modules that have `init_process_group` under its name."""
 
 _VISIBLE = "CUDA_VISIBLE_DEVICES"
+
+_OWN_CODE = ""
+"""In place of a package's name."""
 
 _LOOK_UPS = ("getenv", "get", "__contains__")
 """The functions by which `os` passes on a question for one variable."""
@@ -74,7 +77,7 @@ class Machine:
         size: The number of ranks.
         is_one: Whether the script sees one machine.
         has_group: Whether the script itself has begun to open a process group in this process.
-        counted: The number of GPUs that the script has been told, if that isn't `size`.
+        counted: The number of GPUs that the program has been told, if that isn't `size`.
         store: The launcher's, if there is one.
         before_group: Called before the script opens a group of all ranks.
     """
@@ -98,6 +101,7 @@ class Machine:
         self._visible = os.environ.get(_VISIBLE)
         self._true_count = torch.cuda.device_count
         self._pid = os.getpid()
+        self._counters: set[str] = set()  # the packages that have been told `counted`
         self._sampled: set[int] = set()  # the ranks that the script has given to samplers
         self._watching = contextlib.ExitStack()
 
@@ -156,7 +160,7 @@ class Machine:
     def _current_device(self, plain: Any) -> int:
         """Libraries hand this number to CUDA itself, as Triton does."""
         index, asker = plain(), code_that_asks(caller())
-        return self.rank if asker is not None and _is_scripts_own(asker) else index
+        return self.rank if asker is not None and is_scripts_own(asker) else index
 
     def _count(self, plain: Any) -> int:
         return self._shown_count(plain(), caller())
@@ -173,8 +177,7 @@ class Machine:
         with contextlib.suppress(KeyError):
             value = plain(variables, name)
         # The standard library copies all variables, and a script knows what it has set itself.
-        is_asked = package_of(frame) not in ("torch", "thinwire", *sys.stdlib_module_names)
-        if is_asked and value == self._visible:
+        if is_programs(frame) and value == self._visible:
             count = self._true_count()
             if (shown := self._shown_count(count, frame)) > count:
                 own = value.split(",")[:count] if value else []
@@ -187,9 +190,17 @@ class Machine:
             return count
         if self.is_one:
             return self.size
-        if count != self.size and _is_scripts_own(frame):
+        if count != self.size:
             self.counted = count
+            self._counters.add(_OWN_CODE if is_scripts_own(frame) else package_of(frame))
         return count
+
+    def has_counted_for(self, count: int, packages: Iterable[str]) -> bool:
+        """Whether code of these packages may have this number from counting the host's GPUs.
+
+        Many libraries count for their own ends, which says nothing of another one's processes.
+        """
+        return count == self.counted and not self._counters.isdisjoint({_OWN_CODE, *packages})
 
     def _open_store(self, plain: Any, store: Any, *args: Any, **kwargs: Any) -> None:
         if package_of(caller()) in ("torch", "thinwire"):
@@ -263,14 +274,18 @@ class Machine:
             with contextlib.suppress(RuntimeError):  # the first host is lost
                 self.store.set(f"thinwire/settled/{self.rank}", "")
 
-    def after_early_error(self, have_children_run: bool) -> None:
+    def after_early_error(self, error: BaseException, have_children_run: bool) -> None:
         """The script has failed or is refused, and has no process group. This returns only if no
         restart comes of it. Blocks."""
         if self.is_one or self.has_group or self.store is None or not self._may_restart():
             return
+        # Transformers counts in every script, and a missing file or module doesn't come of that.
+        is_unrelated = _OWN_CODE not in self._counters and isinstance(error, OSError | ImportError)
         # A child may have trained alone for hours, as the one worker of one GPU.
-        if self.counted is not None and not have_children_run:
-            reason = f"{self._name} has counted {self.counted} of the run's {self.size} GPUs"
+        if self.counted is not None and not have_children_run and not is_unrelated:
+            libraries = " or ".join(sorted(self._counters))
+            counter = self._name if _OWN_CODE in self._counters else libraries
+            reason = f"{counter} has counted {self.counted} of the run's {self.size} GPUs"
             request_restart(self._mailbox, Fallback(Level.OWN_WORKERS, reason))
         # The code before a program's workers is meant to run once. Here it may have failed only
         # since another rank has run it too, as when it makes the run's folder. That rank asks soon.
@@ -287,9 +302,3 @@ def _number(name: str, given: dict[str, Any], query: dict[str, int]) -> int:
     if given.get(name, -1) != -1:
         return given[name]
     return query[name] if name in query else int(os.environ.get(name.upper(), -1))
-
-
-def _is_scripts_own(frame: FrameType) -> bool:
-    file = frame.f_code.co_filename
-    is_installed = "site-packages" in file or "dist-packages" in file
-    return not is_installed and package_of(frame) not in ("torch", "thinwire")

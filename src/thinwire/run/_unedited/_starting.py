@@ -40,6 +40,8 @@ _PATIENCE = 120.0
 """Seconds for which a rank waits for the others' first batches. One that has no batch never comes.
 One that comes later still finds the others' facts in the store, and compares them."""
 
+_UNLESS_DIVIDED = "unless it divides its batch by the number of ranks"
+
 
 class Start:
     """Follows a script up to the first pass of each of its trainings.
@@ -215,20 +217,18 @@ def describe_change(ranks: Sequence[Facts], schedule: Schedule | None) -> str:
     if first.division.splits_batches:
         return f"the {count} ranks divide each batch, so the batch and the steps stay as they are"
     text = f"each of the {count} ranks takes a batch of its own"
-    # A script that sets DDP up by itself may have divided a global batch by the number of ranks. So
-    # nothing is known of what it would do alone.
+    # Any script may have divided its batch or its accumulation by the number of ranks. So what it
+    # would do alone is said only with that condition.
     has_framework = schedule is not None or "accelerate.accelerator" in sys.modules
     if all(facts.division.batch == 1 for facts in ranks):
         # That one item may be a whole batch, as from a data set that groups images by their shapes.
         text += f", so a step has {count} times as many samples as one rank's"
-    elif all(batches) and has_framework:
-        text += f", so the batch grows from {batches[0]} to {sum(batches)} samples"
     elif all(batches):
         text += f", so their batches have {sum(batches)} samples together"
     if schedule is not None and schedule.fixed_steps:
         text += (
-            f". The script's {first.steps} steps stay, so it trains on more samples, and does not "
-            "end sooner"
+            f". The script's {first.steps} steps stay, so it trains on more samples and saves no "
+            f"time, {_UNLESS_DIVIDED}"
         )
     elif first.division.divided and first.length and all(batches):
         samples = first.division.drawn or first.length
@@ -238,9 +238,9 @@ def describe_change(ranks: Sequence[Facts], schedule: Schedule | None) -> str:
         unit = "steps" if schedule else "batches"
         text += f". An epoch has {about}{together} {unit}"
         if has_framework:
-            text += f" instead of {alone}"
+            text += f", where one rank would take {alone} with its batch"
     else:
-        text += ". If the script takes a fixed number of steps, it does not end sooner"
+        text += f". With a fixed number of steps the script saves no time, {_UNLESS_DIVIDED}"
     if has_framework:
         text += ". If the script is written for one PC, `thinwire share` keeps its batch and steps"
     return text

@@ -29,6 +29,7 @@ import pickle
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -38,6 +39,7 @@ import torch.distributed as dist
 from torch.multiprocessing.spawn import ProcessContext
 
 from thinwire._base import log
+from thinwire._base.own_code import package_of
 from thinwire._base.patching import patch
 from thinwire.errors import InputError
 from thinwire.run._spawning import guard_loader_workers
@@ -175,7 +177,8 @@ class Workers:
         name = _name_of(function)
         if not self._may_start_ranks:
             return plain(*args, **kwargs)
-        if count == machine.counted and self._may_restart():
+        callers = [package_of(frame) for frame, _ in traceback.walk_stack(sys._getframe())]
+        if machine.has_counted_for(count, callers) and self._may_restart():
             # A single worker may open no group, and would train alone to its end.
             reason = f"the program starts a worker for each of this host's {count} GPUs"
             request_restart(self._mailbox, Fallback(Level.OWN_WORKERS, reason, name))

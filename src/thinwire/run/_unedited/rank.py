@@ -450,7 +450,7 @@ class _Watch:
         if restart is None or not is_failure or self.stopping.is_asked:
             return
         if not self.started:
-            self._machine.after_early_error(self.workers.have_children_run)
+            self._machine.after_early_error(error, self.workers.have_children_run)
         if not isinstance(error, Exception):
             return
         trial = None if self._unequal is None else self._unequal.trial

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 import time
 import traceback
 from pathlib import Path
@@ -15,6 +16,7 @@ from typing import Any, NoReturn
 from thinwire._base import log
 from thinwire._base.log.quoting import traceback_of
 from thinwire._base.observing import one_line
+from thinwire._base.own_code import is_programs, is_scripts_own
 from thinwire.errors import PeerDiedError, ThinwireError, WorkerFailedError
 from thinwire.run._unedited._created import note_creations
 from thinwire.run._unedited._fallback import Fallback, Level
@@ -87,11 +89,14 @@ class Restart:
         self._num_steps = 0  # of that one
         self._num_trained = 0
         self._began: float | None = None
+        self._handled: BaseException | None = None
         self._has_work = False
 
     def on_start(self) -> None:
         """A method has begun."""
-        self._began = self._began or time.monotonic()
+        if self._began is None:
+            self._began = time.monotonic()
+            self._handled = sys.exception()  # as in `except FileNotFoundError: train()`
 
     def on_update(self, optimizer: Any, *_: object) -> None:
         """An optimizer takes a step."""
@@ -164,13 +169,39 @@ class Restart:
         log.note(f"the script has failed, and starts again:\n{traceback_of(error)}")
         if isinstance(error, PeerDiedError | WorkerFailedError) or "gloo" in str(error):
             time.sleep(_HEAD_START)
-        frames = traceback.extract_tb(error.__traceback__)
-        package = os.path.dirname(os.path.dirname(os.path.dirname(__file__)))
-        libraries = ("site-packages", "dist-packages", package)
-        own = [x for x in frames if not any(name in x.filename for name in libraries)] or frames
-        place = f"{os.path.basename(own[-1].filename)}:{own[-1].lineno}"
         with contextlib.suppress(_NoRestartError):
-            request_restart(self._mailbox, Fallback(level, f"{one_line(error)}, at {place}"))
+            request_restart(self._mailbox, Fallback(level, describe_cause(error, self._handled)))
+
+
+def describe_cause(error: BaseException, handled: BaseException | None = None) -> str:
+    """The first error of a chain, and its place in the program. A handler may have failed too.
+
+    Args:
+        error: The one that has ended the program.
+        handled: One in whose handler the whole training has run, so that it is no cause.
+    """
+    chain = [error]
+    while (earlier := _error_before(chain[0])) and earlier is not handled and earlier not in chain:
+        chain.insert(0, earlier)
+    # A traceback ends at its handler, so the first one may show only torch.
+    for link in chain:
+        frames = list(traceback.walk_tb(link.__traceback__))
+        for belongs in (is_scripts_own, is_programs):
+            if places := [(frame, line) for frame, line in frames if belongs(frame)]:
+                frame, line = places[-1]
+                file = os.path.basename(frame.f_code.co_filename)
+                return f"{one_line(chain[0])}, at {file}:{line}"
+    return one_line(chain[0])
+
+
+def _error_before(error: BaseException) -> Exception | None:
+    earlier = error.__cause__ if error.__suppress_context__ else error.__context__
+    if isinstance(error, BaseExceptionGroup):
+        earlier = error.exceptions[0]
+    # The end of an iterator is no failure, and the cause that a pool adds is only a text.
+    if not isinstance(earlier, Exception) or isinstance(earlier, StopIteration):
+        return None
+    return earlier if earlier.__traceback__ else None
 
 
 def clean_run_folder(mailbox: Mailbox, discard: bool) -> None:

@@ -26,6 +26,7 @@ from typing import Any, NoReturn
 
 import msgspec
 
+from thinwire._base.own_code import is_scripts_own
 from thinwire._base.patching import Patch, patch
 
 TRAINS = re.compile(r"backward|fit(_\w+)?|fine_tune|learn|step|train")
@@ -83,7 +84,7 @@ def find_places(built: Sequence[Line]) -> list[Place]:
     """
     places = []
     callers: list[Line] = []
-    for frame in itertools.takewhile(_is_users, script_frames()):
+    for frame in itertools.takewhile(is_scripts_own, script_frames()):
         line = line_of(frame)
         if not (statement := _statement(frame.f_code.co_filename, line.number)):
             break
@@ -98,12 +99,6 @@ def find_places(built: Sequence[Line]) -> list[Place]:
             break
         callers = [*callers, line]
     return places
-
-
-def _is_users(frame: FrameType) -> bool:
-    file = frame.f_code.co_filename
-    is_installed = "-packages" in file or file.startswith(os.path.dirname(os.__file__))
-    return not (is_installed or str(frame.f_globals.get("__name__")).startswith("thinwire."))
 
 
 def _statement(file: str, number: int) -> ast.stmt | None:

@@ -10,13 +10,14 @@ import dis
 import functools
 import inspect
 import sys
-import sysconfig
 import types
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import nn
+
+from thinwire._base.own_code import is_installed
 
 
 @functools.cache
@@ -30,8 +31,7 @@ def is_of_script(module_name: str | None) -> bool:
         return False
     path = Path(file)
     # The packages of Debian and of conda may have no record.
-    is_in_site = not {"site-packages", "dist-packages"}.isdisjoint(path.parts)
-    if is_in_site or file.startswith(sysconfig.get_path("stdlib")):
+    if is_installed(file):
         return False
     folders = path.parents[: len(names) + 1]
     return not any(path.relative_to(x).as_posix() in _installed_files(x) for x in folders)
