@@ -77,6 +77,7 @@ def work(rank, size):
 PROGRAMS = {
     "spawn": "mp.spawn(work, (size,), nprocs=size)",
     "only with several": "mp.spawn(work, (size,), nprocs=size) if size > 1 else None",
+    "by an installed tool": "work(int(os.environ['LOCAL_RANK']), size) if size == 3 else None",
     "by the variable": "assert size == 3; mp.spawn(work, (size,), nprocs=size)",
     "LOCAL_RANK": "work(int(os.environ['LOCAL_RANK']), size)",
     "RANK": "dist.init_process_group(); dist.barrier(); work(dist.get_rank(), 3)",
@@ -93,6 +94,11 @@ def test_a_host_with_one_gpu_and_one_with_two_look_like_one_machine(tmp_path, mo
     count = "torch.cuda.device_count()"
     if program == "by the variable":
         count = "len(set(os.getenv('CUDA_VISIBLE_DEVICES').split(',')))"
+    if program == "by an installed tool":
+        (tmp_path / "site-packages").mkdir()
+        (tmp_path / "site-packages/coach.py").write_text(f"import torch\nsize = {count}")
+        monkeypatch.setenv("PYTHONPATH", str(tmp_path / "site-packages"), prepend=os.pathsep)
+        count = "__import__('coach').size"
     main = f"if __name__ == '__main__':\n    size = {count}\n    {PROGRAMS[program]}"
     first.write({"train.py": WORK + main})
     try:

@@ -2,6 +2,7 @@
 
 import json
 import re
+import signal
 
 import pytest
 
@@ -33,10 +34,10 @@ TOTAL = sum(range(12))
 
 @pytest.fixture
 def run(pc):
-    def start(script, *options, joining=()):
+    def start(script, *options, joining=(), files=None, method="ssgd"):
         first, joiner = pc("first", torch=True), pc("joiner", torch=True)
-        first.write({"train.py": COMMON + script})
-        invitation = first.host("--method", "ssgd", *options, "train.py")
+        first.write({"train.py": COMMON + script, **(files or {})})
+        invitation = first.host("--method", method, *options, "train.py")
         joiner.start("join", "--yes", *joining, invitation)
         return first, joiner
 
@@ -85,6 +86,147 @@ def test_spawn_runs_each_worker_once_and_the_code_around_them_only_on_the_first_
     assert len(list((first.folder / "experiment").iterdir())) == 1
     results = map(json.loads, (first.folder / "results").read_text().splitlines())
     assert list(results) == [[[TOTAL] * 3, [[0, 4], [1, 4], [2, 4]]]] * 2
+
+
+SWEEP = """
+import dataclasses, logging
+batch = 12
+
+@dataclasses.dataclass
+class Result:
+    rank: int
+    found: list
+    draw: float
+
+def work(rank, results, net):
+    global batch
+    dist.init_process_group("gloo", "tcp://localhost:1", rank=rank, world_size=3)
+    batch //= 3
+    logging.root.addHandler(logging.NullHandler())
+    names = ("LEFT", "REGION", "WANDB_API_KEY", "EPOCHS", "CHOSEN")
+    found = [batch, len(logging.root.handlers), torch.get_default_dtype(), *map(os.getenv, names)]
+    results.put(Result(rank, found, torch.rand(1).item()))
+    assert train(rank, 3) == 66
+    net.bias.data += rank == 0
+    os.environ["LEFT"] = "by a worker"
+    torch.set_default_dtype(torch.double)
+
+if __name__ == "__main__":
+    os.environ.update(line.split("=") for line in Path(".env").read_text().split())
+    os.environ["CHOSEN"] = "by the program"
+    results, net, draws = mp.get_context("spawn").Queue(), torch.nn.Linear(1, 1), set()
+    torch.nn.init.zeros_(net.bias)
+    for trial in range(2):
+        mp.spawn(work, (results, net), nprocs=3)
+        for result in (results.get() for _ in range(3)):
+            print("rank", result.rank, "found", *result.found)
+            draws.add(result.draw)
+    print("the program has", batch, os.getenv("LEFT"), len(draws), net.bias.item())
+    optimizer = torch.optim.SGD(net.parameters(), 0.1)
+    for _ in range(12):  # it may go on by itself
+        optimizer.step()
+"""
+
+
+def test_each_spawn_gets_fresh_workers_and_no_secret_leaves_the_first_host(run):
+    files = {".env": "REGION=made-up\nWANDB_API_KEY=0a1b2c3d4e5f\nEPOCHS=3\n"}
+    first, joiner = run(SWEEP, "--processes", 2, "--one-machine", files=files)
+    first.ends_with(0, "the program has 12 None 2 2.0")
+    joiner.ends_with(0)
+    private = ["made-up 0a1b2c3d4e5f"] * 2 + ["None None"]
+    expected = [
+        f"rank {rank} found 4 1 torch.float32 None {private[rank]} 3 by the program"
+        for rank in range(3)
+    ]
+    assert sorted(re.findall(r"rank \d found.*", first.output)) == sorted(expected * 2)
+    assert first.output.count("hidden file: REGION, WANDB_API_KEY. ") == 1
+    assert "starts again" not in first.output
+
+
+ENDS = """
+import time
+
+def work(rank):
+    dist.init_process_group("gloo", "tcp://localhost:1", rank=rank, world_size=2)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for step in range(40):
+        model(torch.randn(8, 4)).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if step == 20:
+            {event}
+
+if __name__ == "__main__":
+    mp.spawn(work, nprocs=2)
+    print("the first trial has ended")
+    mp.spawn(work, nprocs=2)
+"""
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=["Ctrl-C", "SIGTERM"])
+def test_a_stopped_worker_has_the_time_to_rescue_its_weights(run, number):
+    first, _ = run(ENDS.format(event="print('asleep'); time.sleep(100)"), "--one-machine")
+    first.wait_for("(?m)^asleep")
+    first.process.send_signal(number)
+    first.ends_with(130, "are saved in")
+    assert len(list(first.folder.glob("rescued-*.pt"))) == 1
+    assert "the first trial has ended" not in first.output
+
+
+@pytest.mark.parametrize(
+    ("event", "text"),
+    [
+        ("assert rank, 'made up'", "failed: AssertionError: made up"),
+        ("rank or os.kill(os.getpid(), 9)", "was killed by SIGKILL"),
+    ],
+    ids=["error", "crash"],
+)
+def test_a_workers_failure_is_its_ranks(run, event, text):
+    first, _ = run(ENDS.format(event=event), "--one-machine")
+    first.ends_with(1, text)
+    assert "the first trial has ended" not in first.output
+
+
+def test_workers_go_on_without_a_joiner_and_later_ones_do_not_wait_for_it(run):
+    script = ENDS.format(event="rank and os._exit(7)")
+    first, _ = run(script, "--one-machine", "--parts", "equal", method="continuous")
+    first.ends_with(1, "the program starts further workers, but a joiner is lost")
+    assert "the first trial has ended" in first.output
+
+
+POOL = """
+import concurrent.futures
+
+def work(rank, size=2):
+    dist.init_process_group("gloo", {meeting}, rank=rank, world_size=size)
+
+if __name__ == "__main__":
+    context = mp.get_context("{method}")
+    with context.Pool(1) as pool:
+        print("a group of its own has worked:", pool.apply(work, (0, 1)))
+    {ranks}
+"""
+
+
+@pytest.mark.parametrize(
+    ("method", "meeting", "ranks"),
+    [
+        ("spawn", "store=dist.HashStore()", "context.Pool(2).map(work, range(2), 1)"),
+        (
+            "fork",
+            "f'file://{tempfile.mkdtemp()}/store'",
+            "concurrent.futures.ProcessPoolExecutor(2, context).submit(work, 0); os.wait()",
+        ),
+    ],
+    ids=["Pool", "executor whose results are not read"],
+)
+def test_a_group_in_a_pool_is_refused_with_its_cause(run, method, meeting, ranks):
+    first, joiner = run(POOL.format(method=method, meeting=meeting, ranks=ranks))
+    for host in (first, joiner):
+        host.wait_for("(?m)^error: .*opens a process group in a pool")
+        assert "starts again" not in host.output
+    assert "a group of its own has worked" in first.output + joiner.output
 
 
 LOOP = """
@@ -148,6 +290,22 @@ print("rank", local, "has the total", train(local, 2))
     for rank, host in enumerate(run(script)):
         host.ends_with(0, f"rank {rank} has the total {TOTAL}")
         assert re.search("starts again.*LOCAL_RANK( as its rank)?$", host.output, re.M)
+
+
+@pytest.mark.parametrize(
+    "training",
+    [
+        "dist.init_process_group('gloo', rank=local, world_size=2); assert train(local, 2) == 66",
+        "import thinwire as tw; net = torch.nn.Linear(1, 1); "
+        "tw.distribute(net, torch.optim.SGD(net.parameters(), 1.0)); tw.finish()",
+    ],
+    ids=["group", "line of thinwire"],
+)
+def test_the_flag_gives_the_view_to_a_program_without_workers(run, training):
+    script = f"local = int(os.environ['LOCAL_RANK'])\n{training}\nprint('local rank', local)"
+    for rank, host in enumerate(run(script, "--one-machine")):
+        host.ends_with(0, f"local rank {rank}")
+        assert "starts again" not in host.output
 
 
 FOR_TORCHRUN = """

@@ -121,6 +121,15 @@ def run(
         ),
     ] = False,
     split: Annotated[bool, _SPLIT] = False,
+    one_machine: Annotated[
+        bool,
+        typer.Option(
+            "--one-machine",
+            help="With --hosts, show the program one machine with all ranks' GPUs from its first "
+            "start. Without it, the ranks start again once the program turns out to need that.",
+        ),
+    ] = False,
+    worker: Annotated[bool, typer.Option("--worker", hidden=True)] = False,
     quiet: Annotated[
         bool,
         typer.Option("--quiet", help="With a script, leave out thinwire's lines of progress."),
@@ -202,6 +211,10 @@ def run(
     With --method, a script needs no edit if it trains with Transformers' Trainer, Lightning,
     Accelerate or DistributedDataParallel. All arguments after the script are passed to it.
     """
+    if worker:  # a rank has started this process
+        from thinwire.run._unedited.rank import run_worker
+
+        return run_worker()
     if cluster:  # the same as `simulate`; the manual of 0.11.0 shows it, so it stays for a release
         refuse_others(context, _SCRIPT_OPTIONS, "with --cluster, which runs a script")
         from thinwire.cli.simulating import simulate_script
@@ -251,7 +264,7 @@ _TASK_OPTIONS = ("what", "method", "task", "data", "processes", "seed", "set_", 
                  "interface", "device", "resume", "predict")  # fmt: skip
 
 _HOSTS_ONLY = ("send", "no_send", "listen", "address", "silence", "require_all", "pair", "no_tls")
-_FOR_ALL_RANKS = ("quiet", "split")
+_FOR_ALL_RANKS = ("quiet", "split", "one_machine")
 """Flags that --hosts passes on to the ranks of every host."""
 
 
@@ -273,7 +286,7 @@ def _run_on_hosts(context: typer.Context, words: list[str]) -> int:
         command=words,
         method=given["method"] if has_method else None,
         parts=given["parts"],
-        options=[f"--{name}" for name in _FOR_ALL_RANKS if given.get(name)],
+        options=[f"--{name.replace('_', '-')}" for name in _FOR_ALL_RANKS if given.get(name)],
         out=Path(given["out"]) if given["out"] else None,
         processes=given["processes"] or None,
         send=None if given["no_send"] else given["send"],
@@ -311,7 +324,7 @@ def _run_program(
         os.environ["THINWIRE_INTERFACE"] = interface
     from thinwire.run._unedited.rank import run_with_method
 
-    options = {name: context.params[name] for name in ("quiet", "parts")}
+    options = {name: context.params[name] for name in ("quiet", "parts", "one_machine")}
     options["out"] = out and str(out)
     return run_with_method(program, method if has_method else None, **options)
 

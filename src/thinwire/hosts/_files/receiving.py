@@ -44,7 +44,7 @@ _MAX_WITHHELD = 12
 
 Say = Callable[[str], None]
 
-_OPTIONS = re.compile(r"(--method\0[^\0]+\0)?(--[a-z]+\0)*(--parts\0[^\0]+\0)?")
+_OPTIONS = re.compile(r"(--method\0[^\0]+\0)?(--[a-z][a-z-]*\0)*(--parts\0[^\0]+\0)?")
 """What the first host may ask of a joiner's ranks, with a null byte after each word."""
 
 _SAFE = re.compile(r"(?!\w:)[^./\\\0][^/\\\0]*(/[^./\\\0][^/\\\0]*)*")

@@ -151,7 +151,9 @@ LOAD = (
     Listener.RESUMING,  # notes what the script gets
     Listener.ON_DEMAND,  # loads a checkpoint of 0.9.0 a second time, if torch has refused it
 )
-OPEN = (Listener.ONE_DISK,)  # also hears of a load, whose file it may have to fetch
+# ONE_DISK also hears of a load, whose file it may have to fetch. It must find the script among its
+# callers before any other code of thinwire.
+OPEN = (Listener.ONE_DISK, Listener.LAUNCHER)
 # For STOPPING, a file counts as saved when it has been written.
 WRITE = (Listener.LAUNCHER, Listener.STOPPING, Listener.UNEQUAL, Listener.FILES, Listener.RECORD)
 WRAPPING = (

@@ -1,9 +1,9 @@
 """Carries a worker's function and arguments from rank 0 to the rank that is to run them.
 
 As under `spawn`, each worker gets a copy. But a program also gives its workers objects that they
-share with it, such as a queue for the results. Those stay on rank 0, and the other ranks call their
-methods there. A tensor in shared memory is copied, and what a worker changes in it goes back at the
-worker's end.
+share with it, such as a queue for the results. Those stay in the program's process, and the
+workers call their methods there. For another rank, a tensor in shared memory is copied, and what
+the worker changes in it goes back at its end.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import pickle
 import threading
 import time
 from collections.abc import Callable
+from multiprocessing.reduction import ForkingPickler
 from typing import Any
 
 import torch
@@ -88,21 +89,22 @@ def copy_of(shared: object) -> torch.Tensor | None:
     return shared.clone() if isinstance(shared, torch.Tensor) else None
 
 
-def pack(value: object, shared: list[Any], keeps_tensors: bool = False) -> bytes:
+def pack(value: object, shared: list[Any], for_child: bool = False) -> bytes:
     """Pickle a value. The shared objects in it are appended to the list instead.
 
     Args:
         value: A function with its arguments.
         shared: Those of earlier calls, which keep their positions.
-        keeps_tensors: Whether tensors count as shared, as they are on one machine.
+        for_child: Whether a child of this process gets it. That shares all tensors' memory, as
+            under `spawn`.
     """
 
-    class Pickler(pickle.Pickler):
+    class Pickler(ForkingPickler if for_child else pickle.Pickler):
         def persistent_id(self, obj: Any) -> tuple[int, torch.Tensor | None] | None:
-            if not (is_shared(obj) or (keeps_tensors and isinstance(obj, torch.Tensor))):
+            if not is_shared(obj) or (for_child and isinstance(obj, torch.Tensor)):
                 return None
             shared.append(obj)
-            return len(shared) - 1, None if keeps_tensors else copy_of(obj)
+            return len(shared) - 1, copy_of(obj)
 
     buffer = io.BytesIO()
     Pickler(buffer).dump(value)
@@ -120,7 +122,7 @@ def unpack(data: bytes, find: Callable[[int, torch.Tensor | None], Any]) -> Any:
 
 
 def serve_objects(requests: Line, replies: Line, shared: list[Any]) -> None:
-    """On rank 0: make one other rank's calls, until it sends an empty message. Blocks."""
+    """On rank 0: make one worker's calls, until it sends an empty message. Blocks."""
     while data := requests.receive():
         try:
             position, action, name, args, kwargs = pickle.loads(data)
@@ -145,7 +147,7 @@ class _Method:
 
 
 class Remote:
-    """On another rank: stands for a shared object.
+    """In a worker: stands for a shared object.
 
     Args:
         ask: Has rank 0 get, set or call an attribute of that object, and returns the result.
@@ -212,13 +214,12 @@ class Remotes:
         self._tensors.append((position, tensor, tensor.clone()))
         return tensor
 
-    def close(self) -> None:
+    def write_back(self) -> None:
         """The worker has ended. Give rank 0 what it has written to shared tensors. Blocks."""
         for position, tensor, before in self._tensors:
             changed = (tensor != before) & ~(tensor.isnan() & before.isnan())
             if changed.any():
                 self._ask(position, "call", "masked_scatter_", changed, tensor[changed])
-        self._requests.send(b"")
 
     def _ask(self, position: int, action: str, name: str, /, *args: Any, **kwargs: Any) -> Any:
         with self._lock:

@@ -8,6 +8,8 @@ ranks start again with the other view when the script shows one of these habits 
 * It counts its GPUs, and then fails or trains alone, without having opened a process group.
 * It starts its own ranks; see `_workers.py`.
 
+With `--one-machine`, the first start has that view.
+
 In that view `LOCAL_RANK` is the rank, `device_count()` is the number of ranks, the GPU with the
 rank's number is the rank's own (`_gpus.py`), and all groups meet at the launcher's store.
 """
@@ -22,7 +24,7 @@ from collections.abc import Callable, Iterable
 from datetime import timedelta
 from types import FrameType
 from typing import Any
-from urllib.parse import parse_qs, urlparse
+from urllib.parse import ParseResult, parse_qs, urlparse
 
 import torch
 from torch.distributed import PrefixStore  # pyright: ignore[reportPrivateImportUsage]
@@ -214,8 +216,7 @@ class Machine:
             return plain(*args, **kwargs)
         given = inspect.signature(plain).bind(*args, **kwargs).arguments
         url = urlparse(given.get("init_method") or "env://")
-        query = {name: int(x[0]) for name, x in parse_qs(url.query).items() if x[0].isdecimal()}
-        rank, size = (_number(name, given, query) for name in ("rank", "world_size"))
+        rank, size = (group_number(name, given, url) for name in ("rank", "world_size"))
         if not self.is_one:
             host = url.hostname or os.environ.get("MASTER_ADDR", "")
             port = url.port or os.environ.get("MASTER_PORT")
@@ -297,8 +298,9 @@ class Machine:
                 time.sleep(TURN)
 
 
-def _number(name: str, given: dict[str, Any], query: dict[str, int]) -> int:
-    """A rank or a size, from where torch would take it."""
+def group_number(name: str, given: dict[str, Any], url: ParseResult) -> int:
+    """A group's `rank` or `world_size`, from where torch would take it."""
     if given.get(name, -1) != -1:
         return given[name]
+    query = {key: int(x[0]) for key, x in parse_qs(url.query).items() if x[0].isdecimal()}
     return query[name] if name in query else int(os.environ.get(name.upper(), -1))

@@ -197,6 +197,10 @@ class Mailbox:
         """Holds that rank's `Failure`."""
         return self._file(f"error-{rank}")
 
+    def secrets(self, rank: int) -> File:
+        """Holds the variables that rank 0 gives to that rank's worker only on its own host."""
+        return self._file(f"secrets-{rank}")
+
     def lost(self, host: int) -> File:
         """Holds that host's name, its ranks, the reason, and `needs_lost_rank` of its failure."""
         return self._file(f"lost-{host}.json")

@@ -2,14 +2,17 @@
 
 No name tells a rank from a helper that prepares data. So the process really starts. If it opens a
 process group, it asks for a restart, after which `_workers.py` runs that function as the ranks.
+A pool's processes take any task, so a group in one of them is refused.
 This module is imported in such a process, and doesn't import torch.
 """
 
 from __future__ import annotations
 
 import functools
+import inspect
 import os
 from typing import Any, NoReturn
+from urllib.parse import urlparse
 
 from thinwire._base.importing import when_imported
 from thinwire._base.patching import patch
@@ -20,6 +23,12 @@ from thinwire.run._unedited._mailbox import Mailbox
 from thinwire.run._unedited.restart import request_restart
 
 _C10D = "torch.distributed.distributed_c10d"
+
+_IN_POOL = (
+    "the program opens a process group in a pool of processes, such as a Pool or a "
+    "ProcessPoolExecutor, whose tasks can't be given to other hosts. Start the ranks with "
+    "torch.multiprocessing.spawn, or with a Process for each"
+)
 
 _parents: set[int] = set()
 """The processes that have started a probe. Only a forked child inherits this."""
@@ -37,11 +46,50 @@ def start_probed(start: Any, process: Any, worker: str, size: int, mailbox: Mail
     """
     variables = None if mailbox is None else (mailbox.folder, mailbox.rank, mailbox.may_restart)
     _parents.add(os.getpid())
-    vars(process)["run"] = functools.partial(_run, process, worker, size, variables)
+    _start_with(start, process, functools.partial(_run, process, worker, size, variables))
+
+
+def start_in_pool(start: Any, process: Any, mailbox: Mailbox) -> None:
+    """Start a pool's process, which ends the run if it opens a group of several ranks."""
+    run = functools.partial(_run_in_pool, process, mailbox.folder, mailbox.rank)
+    _start_with(start, process, run)
+
+
+def _start_with(start: Any, process: Any, run: Any) -> None:
+    vars(process)["run"] = run
     try:
         start(process)
     finally:
         del vars(process)["run"]
+
+
+def _run_in_pool(process: Any, folder: str, rank: int | None) -> None:
+    def check(size: int) -> None:
+        if size > 1:  # a task may open a group of its own, as to convert a checkpoint
+            error = InputError(_IN_POOL)
+            # The program may never ask for this task's result, and a pool replaces a process
+            # whose initializer has failed.
+            Mailbox(folder, rank).tell_error(error)
+            raise error
+
+    def on_rendezvous(plain: Any, *args: Any, **kwargs: Any) -> Any:
+        from thinwire.run._unedited._machine import group_number
+
+        given = inspect.signature(plain).bind(*args, **kwargs).arguments
+        check(group_number("world_size", given, urlparse(given["url"])))
+        return plain(*args, **kwargs)
+
+    def on_group(plain: Any, group_size: int, *args: Any, **kwargs: Any) -> Any:
+        check(group_size)
+        return plain(group_size, *args, **kwargs)
+
+    def watch(c10d: Any) -> None:
+        patch(f"{_C10D}.rendezvous", on_rendezvous, on=c10d)
+        patch(f"{_C10D}._new_process_group_helper", on_group, on=c10d)  # with `store=`
+
+    del vars(process)["run"]
+    when_imported(_C10D, watch)
+    process.run()
 
 
 def _run(process: Any, worker: str, size: int, variables: Any) -> None:

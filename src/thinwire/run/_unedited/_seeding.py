@@ -36,6 +36,12 @@ def launchers_seed() -> int | None:
     return int(text) if text else None
 
 
+def workers_seed(seed: int, number: int) -> int:
+    """The seed of the workers that a program starts for the so-manyth time. Without a seed of their
+    own, the trials of a sweep must not all draw the same numbers."""
+    return seed_for(seed, "workers", number) % _LIMIT
+
+
 class Seeding:
     """Seeds the global generators. One that the script seeds itself is left alone from then on.
 

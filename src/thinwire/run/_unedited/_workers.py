@@ -2,17 +2,16 @@
 
     rank 0                                  every other rank
     the program's code before its workers   waits
-    spawn(work, nprocs=N)        ── order ─► imports the program, as a spawned process does
-    work(0)                                 work(rank)
+    spawn(work, nprocs=N)        ── order ─►
+    a new process runs work(0)              a new process runs work(rank)
     waits                        ◄─ done ──
     the code after them          ── end ───► ends
 
 So the code around the workers runs once, as it does on one machine, and all workers get the folder
-names, seeds and ports that it has chosen. A worker runs in the rank's own process, where the
-method, the files and the rescue are in place.
+names, seeds and ports that it has chosen. `_worker_process.py` has the new process.
 
 Forked workers inherit more than their arguments. For them, and for a program that opens its group
-without any workers, the order is to run the whole program up to there.
+without any workers, the order is to run the whole program up to there, in the rank's own process.
 
 `_probe.py` has found out in an earlier start which function is the worker.
 """
@@ -23,7 +22,6 @@ import functools
 import inspect
 import multiprocessing
 import multiprocessing.process
-import multiprocessing.spawn
 import os
 import pickle
 import sys
@@ -33,15 +31,17 @@ import traceback
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import torch.distributed as dist
 from torch.multiprocessing.spawn import ProcessContext
 
 from thinwire._base import log
+from thinwire._base.observing import tell
 from thinwire._base.own_code import package_of
 from thinwire._base.patching import patch
-from thinwire.errors import InputError
+from thinwire.errors import InputError, ThinwireError
+from thinwire.loop.interface import Listener, observer
 from thinwire.run._spawning import guard_loader_workers
 from thinwire.run._unedited._calls import (
     Line,
@@ -56,44 +56,62 @@ from thinwire.run._unedited._fallback import Fallback, Level
 from thinwire.run._unedited._machine import Machine
 from thinwire.run._unedited._mailbox import TURN, Mailbox
 from thinwire.run._unedited._one_folder import meet_ranks
-from thinwire.run._unedited._probe import start_probed
+from thinwire.run._unedited._probe import start_in_pool, start_probed
+from thinwire.run._unedited._seeding import SEED, workers_seed
+from thinwire.run._unedited._variables import Changes, Variables
+from thinwire.run._unedited._worker_process import Job, Order
+from thinwire.run._unedited.children import Handover
 from thinwire.run._unedited.restart import request_restart
 from thinwire.run.program import Program
+from thinwire.wire._waiting import is_meeting
+from thinwire.wire.store import launchers_store
 
-_HELPERS = ("torch.utils.", "torch._", "multiprocessing.", "concurrent.", "thinwire.")
-"""The modules whose processes are never ranks: a loader's workers, pools and managers."""
+_POOLS = ("multiprocessing.pool.", "concurrent.", "loky.", "joblib.")
+"""The modules whose processes take any task, so that none of them stands for one rank."""
 
-_OF_ONE_RANK = ("RANK", "LOCAL_RANK", "CUDA_VISIBLE_DEVICES", "PYTHONPATH", "PATH")
-"""Variables that the workers on other ranks don't get from the program."""
+_HELPERS = ("torch.utils.", "torch._", "multiprocessing.", "thinwire.")
+"""The modules whose processes are never ranks, such as a loader's workers and managers."""
 
 _END = b""
 _RUN_PROGRAM = b"run the program"
-"""The orders that aren't a pickled `_Order`."""
+"""The orders that aren't a pickled `Order`."""
 
 _Call = Callable[[], object]
 
 
 @dataclass
-class _Order:
-    """What a spawned process gets from its parent. Paths are relative to the ranks' first folder.
+class _Worker:
+    """One that the program has started, and that waits for the others.
 
     Attributes:
-        call: The function with its arguments, from `pack`.
-        variables: Those that the program has changed.
-        folder: The working folder.
-        path: The folders that the program has put on Python's path.
-        argv: `sys.argv`.
-        main_name: The name of the main module; empty for a file.
-        main_file: That file.
+        name: That of its function.
+        call: The function with its arguments.
+        order: None if it can't be given to another process.
+        process: The program's `Process`, unless it has called `spawn`.
     """
 
-    call: bytes
-    variables: dict[str, str]
-    folder: str
-    path: list[str]
-    argv: list[str]
-    main_name: str
-    main_file: str
+    name: str
+    call: _Call
+    order: Order | None
+    process: Any = None
+
+
+class Training(Protocol):
+    """What the workers need of the rank."""
+
+    def is_untrained(self) -> bool:
+        """Whether a restart would lose no work."""
+        ...
+
+    def has_lost_host(self) -> bool:
+        """Whether a joiner is lost."""
+        ...
+
+    def after_worker(self) -> None:
+        """A worker has returned in this process, so its method ends. Blocks."""
+
+    def after_worker_process(self) -> None:
+        """A worker has ended well in a new process."""
 
 
 class _WorkerEnded(SystemExit):
@@ -106,9 +124,9 @@ class Workers:
     Args:
         machine: This rank's view.
         mailbox: Leads to the launcher.
-        may_restart: Says whether a restart would lose no work.
-        end_training: Ends the method after a worker has returned. Blocks.
-        has_lost_host: Says whether a joiner is lost.
+        handover: Leads to the workers' processes.
+        program: The user's.
+        training: The rest of the rank.
 
     Attributes:
         have_children_run: Whether the script has started processes that may have been its ranks.
@@ -118,43 +136,51 @@ class Workers:
         self,
         machine: Machine,
         mailbox: Mailbox,
-        may_restart: Callable[[], bool],
-        end_training: Callable[[], None],
-        has_lost_host: Callable[[], bool],
+        handover: Handover,
+        program: Program,
+        training: Training,
     ):
         self.have_children_run = False
         self._machine = machine
         self._mailbox = mailbox
-        self._may_restart = may_restart
-        self._end_training = end_training
-        self._has_lost_host = has_lost_host
+        self._handover = handover
+        self._program = program
+        self._training = training
         self._is_led = mailbox.has_level(Level.OWN_WORKERS)
         self._known = {x.worker for x in mailbox.fallbacks if x.level is Level.OWN_WORKERS}
-        self._pending: list[Any] = []
+        self._pending: list[_Worker] = []
+        self._shared: list[Any] = []  # the objects that their orders refer to
+        self._have_run = False
         self._is_in_worker = False
         self._do_all_run = False  # whether all ranks have been told to run the program
         self._pid = os.getpid()
         # A Python that the program has started may begin in another folder.
         self._folder = Path(os.environ.setdefault("THINWIRE_FIRST_FOLDER", os.getcwd()))
         self._path = list(sys.path[1:])
-        self._variables: dict[str, str] = {}
+        self._variables = Variables()
+        self._named_variables: set[str] = set()
+        self._stop_reading: Callable[[], None] = lambda: None
 
-    def install(self) -> None:
+    def install(self, is_worker: bool) -> None:
         """Call last before the script's first line."""
-        self._variables = dict(os.environ)
+        self._is_in_worker = is_worker
+        self._variables = Variables()  # the rank has set some since
+        if self._leads:
+            self._stop_reading = observer.open.listen(Listener.LAUNCHER, self._variables.on_open)
+            self._mailbox.watch(functools.partial(self._look_for_meeting, threading.get_ident()))
         patch("multiprocessing.process.BaseProcess.start", self._on_start)
         for module in ("torch.multiprocessing", "torch.multiprocessing.spawn"):
             # The function `spawn` hides the module of that name.
             patch(f"{module}.start_processes", self._on_spawn, on=sys.modules[module])
         self._machine.before_group = self._before_group
 
-    def run(self, program: Program) -> None:
+    def run(self) -> None:
         """Run the program, or this rank's part of it. Blocks."""
         if self._is_led and self._machine.rank:
-            self._follow(program)
+            self._follow()
             return
         try:
-            program.run()
+            self._program.run()
         except SystemExit as end:
             if end.code:
                 raise
@@ -162,7 +188,22 @@ class Workers:
         if self._is_led:
             self._order([_END] * self._machine.size)
 
+    def run_order(self, order: Order) -> None:
+        """In a worker's own process: import the program, and run the worker. Blocks."""
+        guard_loader_workers()
+        order.prepare(self._folder, self._path)
+        self._machine.take_gpu()
+        remotes = self._remotes()
+        self._work(unpack(order.call, remotes.find))
+        remotes.write_back()
+
     # The program's calls.
+
+    @property
+    def _leads(self) -> bool:
+        """Whether the other ranks wait for this process's order."""
+        is_first = self._is_led and self._machine.rank == 0
+        return is_first and not self._is_in_worker and not self._do_all_run
 
     @property
     def _may_start_ranks(self) -> bool:
@@ -178,17 +219,21 @@ class Workers:
         if not self._may_start_ranks:
             return plain(*args, **kwargs)
         callers = [package_of(frame) for frame, _ in traceback.walk_stack(sys._getframe())]
-        if machine.has_counted_for(count, callers) and self._may_restart():
+        if machine.has_counted_for(count, callers) and self._training.is_untrained():
             # A single worker may open no group, and would train alone to its end.
             reason = f"the program starts a worker for each of this host's {count} GPUs"
             request_restart(self._mailbox, Fallback(Level.OWN_WORKERS, reason, name))
-        # The program has counted its GPUs, or it has trained, and no restart can find out more.
-        is_guessed = "" in self._known or (self._is_led and not self._may_restart())
+        # The program has counted its GPUs, or the user has asked for this view. Or it has trained,
+        # and no restart can find out more.
+        is_guessed = "" in self._known or (self._is_led and not self._training.is_untrained())
         if name not in self._known and not (is_guessed and count == machine.size):
             return plain(*args, **kwargs)
         self._check_count(name, count)
-        calls = [functools.partial(function, i, *given.arguments["args"]) for i in range(count)]
-        self._run_ranks(calls, given.arguments["start_method"])
+        self._check_pending()
+        for rank in range(count):
+            call = functools.partial(function, rank, *given.arguments["args"])
+            self._add(name, call, given.arguments["start_method"])
+        self._run_ranks()
         return None if given.arguments["join"] else ProcessContext([], [])
 
     def _on_start(self, plain: Any, process: Any) -> None:
@@ -196,11 +241,13 @@ class Workers:
         if getattr(target, "__module__", "") == "torch.multiprocessing.spawn":
             target = process._args[0]
         name = _name_of(target)
-        if name.startswith(_HELPERS) or not self._may_start_ranks:
+        if name.startswith(_POOLS) and os.getpid() == self._pid:
+            start_in_pool(plain, process, self._mailbox)
+        elif name.startswith(_HELPERS) or not self._may_start_ranks:
             plain(process)
         elif name not in self._known:
             self.have_children_run = True
-            is_late = self._mailbox.may_restart and not self._may_restart()
+            is_late = self._mailbox.may_restart and not self._training.is_untrained()
             mailbox = None if is_late else self._mailbox
             start_probed(plain, process, name, self._machine.size, mailbox)
         else:
@@ -211,24 +258,28 @@ class Workers:
         call = process.run
         if type(process).run is multiprocessing.process.BaseProcess.run:
             call = functools.partial(process._target, *process._args, **process._kwargs)
-        self._pending.append((process, call, name))
+        process._config.pop("authkey", None)  # a subclass is pickled whole, and this refuses that
+        method = getattr(process, "_start_method", None) or multiprocessing.get_start_method()
+        self._add(name, call, method).process = process
         if len(self._pending) < self._machine.size:
             process._popen = _NoProcess(self._check_pending)
             return
-        pending, self._pending = self._pending, []
-        for other, _, _ in pending:
-            other._popen = None
-            # A subclass is pickled whole, and this key refuses that.
-            other._config.pop("authkey", None)
-        method = getattr(process, "_start_method", None) or multiprocessing.get_start_method()
-        self._run_ranks([call for _, call, _ in pending], method)
-        for other, _, _ in pending:
+        processes = [worker.process for worker in self._pending]
+        self._run_ranks()
+        for other in processes:
             other._popen = _NoProcess(lambda: None)
             other._sentinel = other._popen.sentinel
 
+    def _add(self, name: str, call: _Call, start_method: str) -> _Worker:
+        """The order is made at once, since a loop may change the arguments for its next worker."""
+        may_send = self._leads and start_method != "fork"
+        worker = _Worker(name, call, self._pack(call, len(self._pending)) if may_send else None)
+        self._pending.append(worker)
+        return worker
+
     def _check_pending(self) -> None:
         if self._pending:
-            self._check_count(self._pending[0][2], len(self._pending))
+            self._check_count(self._pending[0].name, len(self._pending))
 
     def _check_count(self, name: str, count: int) -> None:
         if count != (size := self._machine.size):
@@ -238,76 +289,98 @@ class Workers:
             )
 
     def _before_group(self) -> None:
-        leads = self._is_led and self._machine.rank == 0
-        if leads and not self._is_in_worker and not self._do_all_run:
+        if self._leads:
             self._let_all_run()
+
+    def _look_for_meeting(self, script: int) -> _Call | None:
+        """A script with a line of thinwire meets the other ranks without any process group."""
+        return self._before_group if self._leads and is_meeting(script) else None
 
     # Rank 0.
 
-    def _run_ranks(self, calls: list[Any], start_method: str) -> None:
+    def _run_ranks(self) -> None:
+        workers, self._pending = self._pending, []
+        shared, self._shared = self._shared, []
+        calls = [worker.call for worker in workers]
         if rank := self._machine.rank:
             remotes = self._remotes()
             self._work(_with_shared(calls, [], remotes)[rank])
-            meet_ranks(remotes.close)
+            remotes.write_back()
+            meet_ranks(self._tell_of_end)
             raise _WorkerEnded
-        shared: list[Any] = []
-        own = calls[0]
-        may_send = start_method != "fork" and not self._do_all_run
-        if may_send and (orders := self._pack(calls, shared)):
-            # The program must not find what its worker has changed in the arguments.
-            kept: list[Any] = []
-            own = unpack(pack(own, kept, keeps_tensors=True), lambda position, _: kept[position])
-            meet_ranks(functools.partial(self._order, orders))
+        if self._training.has_lost_host():
+            raise ThinwireError("the program starts further workers, but a joiner is lost")
+        orders = [worker.order for worker in workers if worker.order is not None]
+        if len(orders) == len(workers):
+            meet_ranks(functools.partial(self._order, [_END, *map(pickle.dumps, orders[1:])]))
+            self._serve_during(functools.partial(self._run_in_process, orders[0]), shared)
         else:
             shared.clear()
             _with_shared(calls, shared, None)
             self._let_all_run()
-        servers = [self._serve(rank, shared) for rank in range(1, self._machine.size)]
+            self._serve_during(functools.partial(self._work, calls[0]), shared)
+
+    def _serve_during(self, own_worker: _Call, shared: list[Any]) -> None:
+        """Make all workers' calls of the shared objects, until they have ended. Blocks."""
+        servers = [self._serve(rank, shared) for rank in range(self._machine.size)]
         for server in servers if shared else ():  # otherwise the steps needn't pay for polling
             server.start()
-        self._work(own)
+        own_worker()
+        self._tell_of_end()
         for server in () if shared else servers:
             server.start()
         meet_ranks(functools.partial(self._await, servers))
+        self._have_run = True
 
-    def _pack(self, calls: list[Any], shared: list[Any]) -> list[bytes]:
-        """Each rank's order; none if the workers can't be given to another process."""
+    def _pack(self, call: _Call, rank: int) -> Order | None:
         main = sys.modules["__main__"]
         name = getattr(main.__spec__, "name", "")
         file = getattr(main, "__file__", "")
         if not (name or file):  # a notebook
-            return []
-        changed = dict(os.environ.items() - self._variables.items())
-        variables = {
-            key: value
-            for key, value in changed.items()
-            if key not in _OF_ONE_RANK and not key.startswith("THINWIRE_")
-        }
+            return None
+        sys.modules["__mp_main__"] = main  # the name that a worker's results have for it
+        variables = self._variables_for(rank)
         try:
-            order = functools.partial(
-                _Order,
+            return Order(
                 variables=variables,
                 folder=self._relative("."),
                 path=[self._relative(entry) for entry in sys.path if entry not in self._path],
-                argv=sys.argv,
+                argv=list(sys.argv),
                 main_name=name,
                 main_file="" if name else self._relative(self._folder / file),
+                call=pack(call, self._shared, for_child=rank == 0),
             )
-            return [_END, *(pickle.dumps(order(pack(call, shared))) for call in calls[1:])]
         except Exception as error:  # such as a lambda, or a path on another drive
             log.tolerated("pickling the program's workers", error)
-            return []
+            return None
+
+    def _variables_for(self, rank: int) -> Changes:
+        if rank == 0:
+            return self._variables.changes()
+        changes, kept = self._variables.for_other_ranks()
+        if rank < int(self._variables.original["LOCAL_WORLD_SIZE"]):
+            self._mailbox.secrets(rank).write(kept)  # any user of this host can read the store
+        elif names := kept.keys() - self._named_variables:
+            self._named_variables |= names
+            tell(
+                "these variables of the program are not sent to other hosts, since they hold a "
+                f"secret or come from a hidden file: {', '.join(sorted(names))}. If a joiner's "
+                "workers need one, set it there before `thinwire join`"
+            )
+        return changes
 
     def _relative(self, path: str | Path) -> str:
         return Path(os.path.relpath(path, self._folder)).as_posix()
 
     def _let_all_run(self) -> None:
-        if self._do_all_run:
+        # The other ranks would run the program from its top, and stop at its first workers.
+        if self._do_all_run or self._have_run:
             raise InputError(
                 "the program starts its workers a second time, and they can't be sent to the other "
                 "ranks. Start them with the method spawn, or run one training at a time"
             )
         self._do_all_run = True
+        self._stop_reading()
         self._order([_RUN_PROGRAM] * self._machine.size)
 
     def _order(self, orders: list[bytes]) -> None:
@@ -320,66 +393,70 @@ class Workers:
 
     def _await(self, servers: list[threading.Thread]) -> None:
         """Each server ends with its rank's worker."""
-        while any(server.is_alive() for server in servers) and not self._has_lost_host():
+        while any(server.is_alive() for server in servers) and not self._training.has_lost_host():
             time.sleep(TURN)
 
     # The other ranks.
 
-    def _follow(self, program: Program) -> None:
+    def _follow(self) -> None:
         rank = self._machine.rank
-        guard_loader_workers()
         while (order := self._line("orders", rank).receive()) != _END:
             if order == _RUN_PROGRAM:
                 self._do_all_run = True
                 self._machine.take_gpu()
                 try:
-                    program.run()
+                    self._program.run()
                 except _WorkerEnded:
                     continue
                 return  # it has no workers
             meet_ranks(lambda: None)
-            remotes = self._remotes()
-            self._work(self._prepare(pickle.loads(order), remotes))
-            meet_ranks(remotes.close)
-
-    def _remotes(self) -> Remotes:
-        rank = self._machine.rank
-        return Remotes(self._line("requests", rank), self._line("replies", rank))
-
-    def _prepare(self, order: _Order, remotes: Remotes) -> _Call:
-        os.environ.update(order.variables)
-        path = [os.path.normpath(self._folder / entry) for entry in order.path]
-        data: dict[str, Any] = {
-            "sys_path": [*path, *self._path],
-            "sys_argv": order.argv,
-            "dir": str(self._folder / order.folder),
-        }
-        if order.main_name:
-            data["init_main_from_name"] = order.main_name
-        else:
-            data["init_main_from_path"] = os.path.normpath(self._folder / order.main_file)
-        multiprocessing.spawn.prepare(data)
-        self._machine.take_gpu()
-        return unpack(order.call, remotes.find)
+            sent: Order = pickle.loads(order)
+            sent.variables |= self._mailbox.secrets(rank).read() or {}
+            self._run_in_process(sent)
+            meet_ranks(self._tell_of_end)
 
     # All ranks.
 
+    def _run_in_process(self, order: Order) -> None:
+        """Run this rank's worker in a new process. Blocks."""
+        # It begins as the rank did. The program's variables could change how the ranks meet.
+        variables = self._handover.left_out_of(self._variables.original)
+        number = self._store.add(f"thinwire/workers/count/{self._machine.rank}", 1)
+        variables[SEED] = str(workers_seed(int(variables[SEED]), number))
+        authkey = bytes(multiprocessing.current_process().authkey)
+        Job(order, self._program, self._handover.folder, authkey).run(variables, self._folder)
+        self._training.after_worker_process()
+
     def _work(self, call: _Call) -> None:
         """Run this rank's worker, and end what its process's end would."""
+        was_in_worker = self._is_in_worker
         self._is_in_worker = True
         try:
             call()
         except SystemExit as end:
             if end.code:
                 raise
-        self._end_training()
+        self._training.after_worker()
         if dist.is_initialized():
             dist.destroy_process_group()
-        self._is_in_worker = False
+        self._is_in_worker = was_in_worker
         self._machine.has_group = False
 
+    def _remotes(self) -> Remotes:
+        rank = self._machine.rank
+        return Remotes(self._line("requests", rank), self._line("replies", rank))
+
+    def _tell_of_end(self) -> None:
+        """End rank 0's server for this rank's worker."""
+        self._line("requests", self._machine.rank).send(b"")
+
     def _line(self, name: str, rank: int) -> Line:
-        return Line(self._machine.store, f"{name}/{rank}")
+        return Line(self._store, f"{name}/{rank}")
+
+    @functools.cached_property
+    def _store(self) -> Any:
+        """A run's only rank has no connection yet."""
+        return launchers_store() if self._machine.store is None else self._machine.store
 
 
 class _NoProcess:

@@ -55,16 +55,19 @@ class Handover:
     """A folder in which a rank and the Pythons below it leave notes for each other.
 
     Attributes:
+        folder: its path.
         request: the file with the launcher's request.
         started: exists once the method has begun in a child.
         group: exists while the rank itself has a process group.
+        lost: exists once a child has learnt of a lost joiner.
     """
 
     def __init__(self, folder: str):
-        self._folder = folder
+        self.folder = folder
         self.request, self.started, self.group = (
             Path(folder, name) for name in ("request.json", "started", "group")
         )
+        self.lost = Path(folder, "lost")
 
     @staticmethod
     def offer(request: bytes) -> Handover:
@@ -76,13 +79,23 @@ class Handover:
         _call_at_start(Path(folder), "thinwire.run._unedited.rank", "adopt_child")
         _call_at_start(Path(folder, "helpers"), __name__, "guard_helper")
         (handover := Handover(folder)).request.write_bytes(request)
-        _set_path([folder, *_path()])
+        handover.pass_on()
         return handover
+
+    def pass_on(self) -> None:
+        """Have the Pythons that this process starts find this folder."""
+        _set_path([self.folder, *_path()])
+
+    def left_out_of(self, variables: Mapping[str, str]) -> dict[str, str]:
+        """These variables, for a Python that takes the request in a way of its own."""
+        folders = variables.get("PYTHONPATH", "").split(os.pathsep)
+        others = [folder for folder in folders if folder != self.folder]
+        return {**variables, "PYTHONPATH": os.pathsep.join(others)}
 
     def withdraw(self) -> None:
         """The training runs in this process, so its children are helpers, and get no method."""
-        helpers = os.path.join(self._folder, "helpers")
-        _set_path([helpers if folder == self._folder else folder for folder in _path()])
+        helpers = os.path.join(self.folder, "helpers")
+        _set_path([helpers if folder == self.folder else folder for folder in _path()])
 
 
 def _call_at_start(folder: Path, module: str, function: str) -> None:

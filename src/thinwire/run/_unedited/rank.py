@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import atexit
 import dataclasses
+import functools
 import os
 import re
 import shlex
 import sys
 import traceback
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
 import msgspec
@@ -62,6 +63,7 @@ from thinwire.run._unedited._starting import Start
 from thinwire.run._unedited._stopping import Stopping
 from thinwire.run._unedited._updates import OwnExchange, watch_updates
 from thinwire.run._unedited._warnings import show_warnings_once
+from thinwire.run._unedited._worker_process import Job
 from thinwire.run._unedited._workers import Workers
 from thinwire.run._unedited.children import (
     Handover,
@@ -121,12 +123,14 @@ class Request(msgspec.Struct, kw_only=True):
         out: the run folder; None is a new one.
         quiet: whether to leave out the lines of progress.
         parts: as `--parts` gives them; None without the flag.
+        one_machine: whether the first start has the view of one machine.
     """
 
     method: str | None = None
     out: str | None = None
     quiet: bool = False
     parts: str | None = None
+    one_machine: bool = False
 
 
 def check_method(method: str) -> MethodSpec:
@@ -184,14 +188,36 @@ def run_with_method(program: Program, method: str | None, **options: Any) -> int
         )
     if request.parts is not None:
         check_parts(request.parts, method, size())
+    if request.one_machine and not Mailbox.of_rank().may_restart:
+        raise InputError("--one-machine has no effect without --hosts")
     report = RunReport(request.out)
     request.out = report.folder
     watch = _Watch(program, request, report, Handover.offer(msgspec.json.encode(request)))
     if program.tool is not None:
-        keep_script_here(until=lambda: watch.started)
+        keep_script_here(until=lambda: watch.started or watch.has_worker_trained)
+    return _run(watch, report, watch.workers.run)
+
+
+def run_worker() -> int:
+    """Run the worker that the rank above gives to this new process, as `run_with_method` runs a
+    program. Blocks."""
+    job = Job.receive()
+    handover = Handover(job.handover)
+    handover.pass_on()
+    request = msgspec.json.decode(handover.request.read_bytes(), type=Request)
+    report = RunReport(request.out)
+    watch = _Watch(job.program, request, report, handover, is_child=True, is_worker=True)
+    try:
+        return _run(watch, report, functools.partial(watch.workers.run_order, job.order))
+    finally:
+        if watch.rescue.has_lost_host:
+            handover.lost.touch()
+
+
+def _run(watch: _Watch, report: RunReport, script: Callable[[], None]) -> int:
     try:
         try:
-            watch.workers.run(program)
+            script()
         except SystemExit as end:
             if end.code:
                 raise
@@ -260,6 +286,7 @@ class _Watch:
 
     Attributes:
         started: whether the method has begun in this process.
+        has_worker_trained: whether it has in a worker's process that has ended.
         mailbox: leads to the launcher of `run --hosts`.
         rescue: keeps this rank's work when a joiner is lost.
         stopping: keeps it when the run is stopped.
@@ -273,8 +300,11 @@ class _Watch:
         report: RunReport,
         handover: Handover,
         is_child: bool = False,
+        is_worker: bool = False,
     ):
         self.mailbox = mailbox = Mailbox.of_rank()
+        if request.one_machine:
+            mailbox.fallbacks += (Fallback(Level.OWN_WORKERS),)
         if mailbox.log_file:
             log.attach(mailbox.log_file, f"rank {mailbox.rank}")
             log.hide_answers()
@@ -287,6 +317,8 @@ class _Watch:
         self._spec = MethodSpec.parse(request.method or "auto")
         self.started, self._steps, self._pid = False, 0, os.getpid()
         self._updates = 0
+        self._is_worker = is_worker
+        self.has_worker_trained = is_worker and handover.started.exists()
         self._has_own_exchange = False
         self.rescue = Rescue(mailbox, report.close)
         self.stopping = Stopping(mailbox, self.rescue)
@@ -295,15 +327,9 @@ class _Watch:
         if mailbox.may_restart:
             folder = report.folder if rank() == 0 else None
             self._restart = Restart(mailbox, folder, report.is_new)
-        self._machine = machine = Machine(mailbox, program.name, self._is_untrained)
+        self._machine = machine = Machine(mailbox, program.name, self.is_untrained)
         machine.install()
-        self.workers = Workers(
-            machine,
-            mailbox,
-            self._is_untrained,
-            self._after_worker,
-            lambda: self.rescue.has_lost_host,
-        )
+        self.workers = Workers(machine, mailbox, handover, program, self)
         # Not by an audit hook, which can't be removed and would slow down every step.
         self._watching = [
             patch("subprocess.Popen.__init__", self._on_popen),
@@ -358,7 +384,10 @@ class _Watch:
             on_captured_step=self._on_captured_step,
         )
         set_launch(launch)
-        self.workers.install()
+        self.workers.install(is_worker)
+        if self.has_worker_trained:
+            # After a training, the launcher leaves it to the rank to stop waiting for a lost host.
+            self.rescue.on_start(None)
 
     def _on_plain_wrap(self, init: Any, ddp: nn.Module, *args: Any, **kwargs: Any) -> None:
         init(ddp, *args, **kwargs)
@@ -380,7 +409,7 @@ class _Watch:
             return f"If it captures within {WARM_UP_STEPS} steps, it trains as under torchrun"
         request_restart(self.mailbox, Fallback(Level.CAPTURED_STEP, f"it {CAPTURED_STEP}"))
 
-    def _is_untrained(self) -> bool:
+    def is_untrained(self) -> bool:
         """Whether the ranks could start again, and no training has begun in any process here."""
         return self._restart is not None and not self._handover.started.exists()
 
@@ -398,10 +427,8 @@ class _Watch:
         if not self.started and leads_host and size() > 1 and not self._request.quiet:
             explain(f"{self._program.name} trains with {self._label(model)} on {size()} ranks")
         self.started = True
-        for undo in self._watching:
-            undo()
         self._handover.started.touch()
-        self._handover.withdraw()
+        self._stop_watching()
         self._start.on_start(model)
         self.rescue.on_start(None if self._spec.name == SPLIT else model)
         self.stopping.on_start()
@@ -438,9 +465,27 @@ class _Watch:
         self.rescue.finish(finish)
         end_splits()
 
-    def _after_worker(self) -> None:
+    def after_worker(self) -> None:
+        """See `Training` in `_workers.py`."""
         self.stopping.after_script()
         self.end_training()
+
+    def after_worker_process(self) -> None:
+        """See `Training` in `_workers.py`."""
+        if self._handover.started.exists():
+            self.has_worker_trained = True
+            self._stop_watching()
+
+    def has_lost_host(self) -> bool:
+        """See `Training` in `_workers.py`."""
+        is_told = self._handover.lost.exists() or bool(self.mailbox.all_lost())
+        return is_told or self.rescue.has_lost_host
+
+    def _stop_watching(self) -> None:
+        """The method has acted, so further steps and processes are the script's own affair."""
+        for undo in self._watching:
+            undo()
+        self._handover.withdraw()
 
     def restart_after(self, error: BaseException) -> None:
         """The script has failed. Have the ranks start again, if that may help and loses no work.
@@ -457,7 +502,7 @@ class _Watch:
         if trial is not None and trial.is_on:
             restart.request_after(error, Level.EQUAL_BATCHES)
             return
-        is_training = bool(running or open_hooks) or not self.started
+        is_training = bool(running or open_hooks) or not (self.started or self.has_worker_trained)
         if not is_training or self.rescue.has_other_cause(error) or restart.loses_work():
             return
         if trial is not None and trial.has_begun:
@@ -484,6 +529,8 @@ class _Watch:
 
     def check_end(self) -> None:
         """Raise an InputError if the method never began."""
+        if self._is_worker:  # it may only prepare data, and a later one train
+            return
         asked_for_help = not {"-h", "--help"}.isdisjoint(self._program.arguments)
         started = self.started or self._handover.started.exists()
         if not (started or asked_for_help or (self._steps and _unwrapped_alone())):
@@ -491,12 +538,12 @@ class _Watch:
 
     def _on_step(self, *_: Any) -> None:
         self._steps += 1
-        if self._steps > _TRIAL_STEPS and not _unwrapped_alone():
+        if self._steps > _TRIAL_STEPS and not (self.has_worker_trained or _unwrapped_alone()):
             self._refuse(f"has taken {_TRIAL_STEPS} optimizer steps")
 
     def _on_update(self) -> None:
         self._updates += 1
-        if self._updates > _TRIAL_STEPS and not _unwrapped_alone():
+        if self._updates > _TRIAL_STEPS and not (self.has_worker_trained or _unwrapped_alone()):
             self._refuse(f"has updated its weights {self._updates} times")
 
     def _refuse(self, when: str) -> NoReturn:
