@@ -143,6 +143,54 @@ def test_each_spawn_gets_fresh_workers_and_no_secret_leaves_the_first_host(run):
     assert "starts again" not in first.output
 
 
+LIGHTNING = """
+import lightning as L
+
+class Model(L.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.zeros(1))
+
+    def training_step(self, x):
+        return (self.weight * x).sum()
+
+    def test_step(self, x):
+        self.log("mean", x.mean(), sync_dist=True)
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 1.0)
+
+class Count(L.Callback):
+    fits = 0
+
+    def on_train_end(self, trainer, _):
+        self.fits += 1
+        print(f"rank {trainer.global_rank} has ended fit {self.fits}")
+
+if __name__ == "__main__":
+    count, loader = Count(), DataLoader(torch.arange(12.0)[:, None])
+    quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
+    for strategy in ("ddp_spawn", L.pytorch.strategies.DDPStrategy(start_method="spawn")):
+        trainer = L.Trainer(strategy=strategy, devices=2, max_epochs=1, callbacks=count, **quiet)
+        trainer.fit(model := Model(), loader)
+        print("the total is", round(-2 * model.weight.item()))
+    print("the test gives", trainer.test(model, loader, verbose=False))
+"""
+
+
+@pytest.mark.usefixtures("frameworks")
+def test_lightnings_spawned_ranks_are_fresh_too(run):
+    first, joiner = run(LIGHTNING)
+    first.ends_with(0, "the test gives [{'mean': 5.5}]")
+    joiner.ends_with(0)
+    for rank, host in enumerate((first, joiner)):
+        assert (
+            re.findall(r"rank \d has ended.*", host.output) == [f"rank {rank} has ended fit 1"] * 2
+        )
+    assert [x.output.count(f"the total is {TOTAL}") for x in (first, joiner)] == [2, 0]
+    assert first.output.count("starts again") == 1
+
+
 ENDS = """
 import time
 

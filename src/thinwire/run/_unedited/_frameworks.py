@@ -35,14 +35,18 @@ def when_trainer_imported(change: Callable[[Any], None]) -> None:
         when_imported("transformers.trainer", lambda _: change(importlib.import_module(name)))
 
 
-def place_frameworks() -> None:
-    """Have frameworks in this process train with DDP, as one of the run's ranks."""
+def place_frameworks(may_spawn: Callable[[], bool] = bool) -> None:
+    """Have frameworks in this process train with DDP, as one of the run's ranks.
+
+    Args:
+        may_spawn: Called when Lightning is to spawn its ranks. It says whether the run can follow.
+    """
     when_imported("accelerate.state", _place_accelerate)
     when_imported("accelerate.utils.memory", _refuse_smaller_batches)
     for name in LIGHTNINGS:
-        when_imported(f"{name}.trainer.trainer", functools.partial(_place_trainer, name))
+        when_imported(f"{name}.trainer.trainer", functools.partial(_place_trainer, name, may_spawn))
     for name in _FABRICS:
-        when_imported(f"{name}.fabric", lambda module: _place(_FABRIC, module.Fabric))
+        when_imported(f"{name}.fabric", lambda module: _place(_FABRIC, module.Fabric, may_spawn))
 
 
 def _place_accelerate(module: ModuleType) -> None:
@@ -80,8 +84,8 @@ def _refuse_smaller_batches(module: ModuleType) -> None:
     patch("accelerate.utils.memory.should_reduce_batch_size", refuse, on=module)
 
 
-def _place_trainer(package: str, module: Any) -> None:
-    _place(_TRAINER, module.Trainer)
+def _place_trainer(package: str, may_spawn: Callable[[], bool], module: Any) -> None:
+    _place(_TRAINER, module.Trainer, may_spawn)
     for name in ("predict", "test", "validate") if is_invited() else ():
         around = functools.partial(_on_one_device, package)
         patch(f"lightning.pytorch.Trainer.{name}", around, on=module.Trainer)
@@ -111,7 +115,7 @@ def _on_one_device(package: str, plain: Any, trainer: Any, /, *args: Any, **kwar
         return plain(trainer, *args, **kwargs)
 
 
-def _place(target: str, cls: Any) -> None:
+def _place(target: str, cls: Any, may_spawn: Callable[[], bool]) -> None:
     placed_before = False
 
     def placed(init: Any, self: Any, *args: Any, **given: Any) -> None:
@@ -124,8 +128,11 @@ def _place(target: str, cls: Any) -> None:
         vars(self)[_ONE_DEVICE] = (
             one_device and strategy == "auto" and given.get("num_nodes", 1) == 1
         )
+        if _spawns(strategy) and may_spawn():
+            # As `ddp`, a second training would find what the first has left in its callbacks.
+            given |= {"devices": size(), "num_nodes": 1}
         # Lightning advises a second Trainer with one device for the test, often on rank 0 only.
-        if not (placed_before and given.get("devices") == 1 and strategy == "auto"):
+        elif not (placed_before and given.get("devices") == 1 and strategy == "auto"):
             given |= _lightning_ranks()
             if isinstance(strategy, str):
                 given["strategy"] = _SPAWNING.sub("ddp", strategy)
@@ -133,6 +140,12 @@ def _place(target: str, cls: Any) -> None:
         init(self, *args, **given)
 
     patch(target, placed, on=cls)
+
+
+def _spawns(strategy: Any) -> bool:
+    if isinstance(strategy, str):
+        return strategy.startswith("ddp_spawn")
+    return getattr(strategy, "_start_method", "") == "spawn"
 
 
 def _lightning_ranks() -> dict[str, int]:

@@ -169,6 +169,17 @@ def _add_to_lightning(module: Any) -> None:
     patch("lightning.pytorch.Trainer.fit", around, on=module.Trainer)
 
 
+class _Imposition:
+    """Notes that the script has no line of thinwire, also in a worker that unpickles this."""
+
+    def __init__(self) -> None:
+        advise_flags(True)
+        _has_imposed.set()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _Imposition, ()
+
+
 def _with_callback(framework: str, plain: Any, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Append the framework's `ThinwireCallback` if it is missing, and call the Trainer's method."""
     if _has_no_replicas(trainer):
@@ -177,9 +188,9 @@ def _with_callback(framework: str, plain: Any, trainer: Any, /, *args: Any, **kw
     integration = importlib.import_module(f"thinwire.integrations.{framework}")
     found = [each for each in callbacks if isinstance(each, integration.ThinwireCallback)]
     if not found:
-        advise_flags(True)
-        _has_imposed.set()
+        imposition = _Imposition()
         callbacks.append(added := integration.ThinwireCallback())
+        vars(added)["_imposition"] = imposition
         _added.add(added)
     elif len(found) > 1 and found[0] in _added:  # the script has added its own since
         callbacks.remove(found[0])

@@ -210,6 +210,16 @@ class Workers:
         is_rank_itself = self._is_in_worker or self._machine.has_group or dist.is_initialized()
         return os.getpid() == self._pid and not is_rank_itself
 
+    def expect_spawn(self) -> bool:
+        """A framework is about to spawn a worker for each rank. Returns whether it may. It needs
+        the view of one machine for that, so this may start the ranks again."""
+        if not self._may_start_ranks or self._machine.size == 1:
+            return False
+        if not self._is_led and self._training.is_untrained():
+            reason = "the program has Lightning spawn its ranks"
+            request_restart(self._mailbox, Fallback(Level.OWN_WORKERS, reason))
+        return self._leads
+
     def _on_spawn(self, plain: Any, *args: Any, **kwargs: Any) -> Any:
         given = inspect.signature(plain).bind(*args, **kwargs)
         given.apply_defaults()

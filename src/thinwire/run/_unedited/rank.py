@@ -355,11 +355,11 @@ class _Watch:
             impose_split(self._spec.settings)
             set_launch(Launch(on_start=self.on_start))
         elif has_no_method:
-            place_frameworks()
+            place_frameworks(self.workers.expect_spawn)
             set_launch(Launch(on_start=self.on_start))
             observer.wrapping.listen(Listener.HOOKING, self._on_plain_wrap)
         else:
-            place_frameworks()
+            place_frameworks(self.workers.expect_spawn)
             going_on = GoingOn(mailbox, self._spec.name, self.rescue)
             self._unequal = impose(self._spec, self.on_start, parts)
             if size() > 1:
