@@ -37,7 +37,7 @@ def run(pc):
     def start(script, *options, joining=(), files=None, method="ssgd"):
         first, joiner = pc("first", torch=True), pc("joiner", torch=True)
         first.write({"train.py": COMMON + script, **(files or {})})
-        invitation = first.host("--method", method, *options, "train.py")
+        invitation = first.host(*(["--method", method] if method else []), *options, "train.py")
         joiner.start("join", "--yes", *joining, invitation)
         return first, joiner
 
@@ -141,6 +141,38 @@ def test_each_spawn_gets_fresh_workers_and_no_secret_leaves_the_first_host(run):
     assert sorted(re.findall(r"rank \d found.*", first.output)) == sorted(expected * 2)
     assert first.output.count("hidden file: REGION, WANDB_API_KEY. ") == 1
     assert "starts again" not in first.output
+
+
+BY_HAND = """
+trials = []
+
+class Worker(multiprocessing.Process):
+    def run(self):
+        rank = self.settings["rank"]
+        dist.init_process_group("gloo", "tcp://localhost:1", rank=rank, world_size=2)
+        trials.append(train(rank, 2))
+        from thinwire.loop.interface import open_hooks
+        assert not open_hooks, "it fails under a method"
+        print("rank", rank, "has", trials)
+
+if __name__ == "__main__":
+    multiprocessing.set_start_method("spawn", force=True)
+    settings = {}
+    for trial in range(2):
+        workers = [Worker(), Worker()]
+        for settings["rank"], worker in enumerate(workers):
+            worker.settings = settings
+            worker.start()
+        for worker in workers:
+            worker.join()
+"""
+
+
+def test_processes_by_hand_are_fresh_and_may_start_again_without_a_method(run):
+    for rank, host in enumerate(run(BY_HAND, "--parts", "equal", method=None)):
+        host.ends_with(0)
+        assert re.findall(r"rank \d has .*", host.output) == [f"rank {rank} has [{TOTAL}]"] * 2
+        assert host.output.count("it fails under a method, at train.py:") == 1
 
 
 LIGHTNING = """
