@@ -99,7 +99,9 @@ def pack(value: object, shared: list[Any], for_child: bool = False) -> bytes:
             under `spawn`.
     """
 
-    class Pickler(ForkingPickler if for_child else pickle.Pickler):
+    base: Any = ForkingPickler if for_child else pickle.Pickler
+
+    class Pickler(base):
         def persistent_id(self, obj: Any) -> tuple[int, torch.Tensor | None] | None:
             if not is_shared(obj) or (for_child and isinstance(obj, torch.Tensor)):
                 return None

@@ -302,7 +302,7 @@ class Workers:
         if self._leads:
             self._let_all_run()
 
-    def _look_for_meeting(self, script: int) -> _Call | None:
+    def _look_for_meeting(self, script: int) -> Callable[[], None] | None:
         """A script with a line of thinwire meets the other ranks without any process group."""
         return self._before_group if self._leads and is_meeting(script) else None
 
