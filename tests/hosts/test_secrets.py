@@ -2,11 +2,13 @@
 
 import io
 import json
+import tracemalloc
 from functools import partial
 from pathlib import Path
 
 import pytest
 
+from thinwire._base import secrets
 from thinwire.errors import InputError
 from thinwire.hosts._files.bundle import make_bundle, refuse_secrets
 from thinwire.hosts._files.file_list import FileList
@@ -172,6 +174,81 @@ def test_large_code_with_a_secret_does_not_go_with_its_package_or_folder(project
     project({"t.py": "import lab", "lab/__init__.py": "", "lab/client.py": code})
     project({"d/old.ipynb": notebook(code), "d/run.sh": code})
     assert sent(make_bundle(["t.py", "d"])) == ["lab/__init__.py", "t.py"]
+
+
+TOKEN = f"hf_{MIXED}madeUp7Hq2"
+LABELS = [f"class number {number}" for number in range(5000)]
+SAMPLES = [{"id": number, "text": f"call {number}: login('{TOKEN}')"} for number in range(2000)]
+LARGE_SECRETS = {
+    "settings.json": json.dumps({"labels": LABELS, "hf_token": TOKEN}),
+    "nested.json": json.dumps({"labels": LABELS, "db": {"password": WORD}}, indent=1),
+    "command.json": json.dumps({"labels": LABELS, "before": ["ls", f"hf login --token {TOKEN}"]}),
+    "runs.json": json.dumps({"runs": [{"hub": f"{TOKEN}{number}"} for number in range(2000)]}),
+    "wide.json": json.dumps({"data": SAMPLES, "wandb_key": HEX}).encode("utf-16"),
+    "long.yaml": "layers:\n" + "- 64\n" * 250_000 + f"wandb:\n  key: {HEX}",
+    "long.toml": "# more\n" * 200_000 + "pwd = 'madeup'",
+    "long.py": "# more\n" * 400_000 + LOGIN,
+    "long.ps1": "# more\n" * 4000 + f"$env:HF_TOKEN = '{TOKEN}'",
+    "long.ipynb": notebook(LOGIN, "A" * (17 << 20)),
+}
+LARGE_DATA = {
+    "list.json": json.dumps([*SAMPLES, TOKEN]),
+    "records.json": json.dumps({"version": "1.1", "data": SAMPLES}),
+    "by_name.json": json.dumps({f"sample {x['id']}": x for x in SAMPLES}, indent=1),
+    "lines.json": "\n".join(map(json.dumps, SAMPLES)),
+    "lines.jsonl": "\n".join(map(json.dumps, SAMPLES)),
+    "book.txt": "words " * 4000 + TOKEN,
+    "vocab.json": json.dumps({word: 7 for word in [*LABELS, "password", "api_key"]}),
+}
+
+
+@pytest.mark.parametrize("name", [*LARGE_SECRETS, *LARGE_DATA])
+def test_code_and_settings_are_searched_whatever_their_size_and_data_are_not(project, name):
+    project({"t.py": "", f"d/{name}": (LARGE_SECRETS | LARGE_DATA)[name]})
+    bundle = make_bundle(["t.py", "d"], for_ranks=True)
+    assert (f"d/{name}" in sent(bundle)) == (name in LARGE_DATA)
+
+
+def test_the_end_of_a_piece_neither_hides_a_token_nor_makes_a_sample_one(monkeypatch):
+    monkeypatch.setattr(secrets, "PIECE", 4096)
+    monkeypatch.setattr(secrets, "_OVERLAP", 1024)
+    monkeypatch.setattr(secrets, "_LONGEST_SECRET", 64)
+    monkeypatch.setattr(secrets, "_MAX_JSON", 0)
+
+    def holds(value):
+        return secrets.stream_holds_secret(io.BytesIO(json.dumps(value).encode()), "a.json")
+
+    for length in range(4020, 4100):
+        assert holds({"notes": " " * length, "login": TOKEN})
+        assert not holds({"notes": " " * (length - 4020), "data": SAMPLES[:200]})
+
+
+def test_a_large_file_is_searched_once_and_never_held_in_memory(project, monkeypatch):
+    monkeypatch.setattr(secrets, "PIECE", 1 << 18)
+    file = project({"a.yaml": "- 1234567\n" * (1 << 20)}) / "a.yaml"
+    lengths = []
+    monkeypatch.setattr(secrets, "holds_secret", lambda text, _: lengths.append(len(text)))
+    size = file.stat().st_size
+    tracemalloc.start()
+    try:
+        assert not any(secrets.is_key_file(file, size) for _ in range(3))
+        assert tracemalloc.get_traced_memory()[1] < size / 4
+    finally:
+        tracemalloc.stop()
+    assert size < sum(lengths) < 2 * size
+
+
+def test_a_secret_that_is_saved_during_the_transfer_is_not_written_to_the_link(project):
+    project({"t.py": "", "a.ini": "- 64\n" * 100_000})
+    bundle = make_bundle(["t.py", "a.ini"])
+
+    class Link(io.BytesIO):
+        def write(self, piece):
+            project({"a.ini": "- 64\n" * 90_000 + f"- {TOKEN}\n" * 2000})
+            return super().write(piece)
+
+    _send_file(link := Link(), bundle.files[0], bundle.sources[0], 0)
+    assert (len(link.getvalue()), b"hf_" in link.getvalue()) == (500_000, False)
 
 
 def test_a_file_that_gets_a_secret_after_it_was_listed_is_not_written_to_the_link(project):

@@ -7,7 +7,8 @@ import textwrap
 
 import pytest
 
-from thinwire.run._unedited._created import set_aside
+from thinwire.run._file_accesses import watch_own_files
+from thinwire.run._unedited._created import _Notes, _Originals, set_aside
 from thinwire.run._unedited._mailbox import Mailbox
 
 BEFORE = {"notes.txt": "mine", "runs/exp/log": "old", "output/.keep": "", "archive.bin": "x" * 99}
@@ -61,7 +62,7 @@ CASES = {
         ["a"],
     ),
     "older files, before the training": (
-        "open('notes.txt', 'a').write('!'); os.rename('runs', 'earlier'); open('archive.bin', 'w')",
+        "open('notes.txt', 'a').write('!'); open('archive.bin', 'w')",
         [],
     ),
     "another program's": (
@@ -171,8 +172,59 @@ def test_a_second_attempt_finds_the_checkpoint_that_the_first_has_replaced(tmp_p
     work, _, lines = attempt(tmp_path, f"{when}\n{textwrap.dedent(ROTATIONS[case])}")
     files = [x for x in work.rglob("*") if x.is_file() and ".set-aside" not in x.parts]
     assert {x.relative_to(work).as_posix(): x.read_text() for x in files} == BEFORE
-    assert "what the first attempt has replaced is back" in lines[-1]
+    assert "what the first attempt has replaced or removed is back" in lines[-1]
     assert not list(work.glob(".set-aside/originals-*"))
+
+
+REMOVALS = {
+    "a job": "Path('notes.txt').unlink()",
+    "an empty file, and its folder": "os.remove('output/.keep'); os.removedirs('output')",
+    "a tree": "shutil.rmtree('runs')",
+    "a job that is moved and then edited": """
+        shutil.move('notes.txt', 'runs')
+        Path('runs/notes.txt').write_text('begun')
+    """,
+    "a line of a queue": "open('notes.txt', 'r+').truncate(1)",
+    "by a shell": "os.system('rm *.txt && rm -r runs')",
+    "by a program": "subprocess.run(['mv', 'notes.txt', 'taken.txt'], check=True)",
+    "by a forked worker": "os.waitpid(os.fork() or os._exit(os.remove('notes.txt') or 0), 0)",
+    "data that are prepared anew, with a mark": """
+        os.remove('runs/exp/log')
+        for name in ('part', 'done'):
+            Path('runs/exp', name).write_text('123'); Path('runs/exp', name).read_text()
+    """,
+    "the same in a new folder": """
+        shutil.rmtree('runs'); os.makedirs('runs/cache', exist_ok=True)
+        Path('runs/cache/done').write_text('123'); Path('runs/cache/done').read_text()
+    """,
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", REMOVALS)
+def test_a_second_attempt_finds_what_the_first_has_removed_unread(tmp_path, case):
+    work, _, _ = attempt(tmp_path, REMOVALS[case])
+    files = [x for x in work.rglob("*") if x.is_file() and ".set-aside" not in x.parts]
+    assert {x.relative_to(work).as_posix(): x.read_text() for x in files} == BEFORE
+    assert not list(work.glob(".set-aside/originals-*"))
+
+
+def test_removed_links_and_empty_folders_come_back_and_a_cache_stays(tmp_path, monkeypatch):
+    for name in ("work/empty", "mailbox"):
+        (tmp_path / name).mkdir(parents=True)
+    monkeypatch.chdir(work := tmp_path / "work")
+    os.symlink("empty", "latest")
+    mailbox = Mailbox(str(tmp_path / "mailbox"), 0)
+    stop_watching = watch_own_files(_Notes(mailbox.created(0), _Originals(mailbox)).on_access)
+    try:
+        os.rmdir("empty")
+        os.remove("latest")
+        os.makedirs("data_cache", exist_ok=True)
+    finally:
+        stop_watching()
+    set_aside(mailbox, work)
+    assert sorted(os.listdir()) == ["data_cache", "empty", "latest"]
+    assert os.readlink("latest") == "empty"
 
 
 @pytest.mark.slow

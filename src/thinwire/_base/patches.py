@@ -379,7 +379,7 @@ register(
     Row("accelerate.Accelerator", "gather_for_metrics pad_across_processes", _PARTIAL),
 )
 register(
-    "Under `thinwire run --hosts`, and in a simulated script",
+    "Under `thinwire run --hosts` and `share`, and in a simulated script",
     Row("torch.serialization", "_open_zipfile_writer", _NEW_FILES, "warn"),
     Row("safetensors.torch", "serialize_file", _NEW_FILES, "warn"),
     Row("safetensors.numpy", "serialize_file", _NEW_FILES, "warn"),
@@ -512,9 +512,6 @@ register(
     Row("io", "open", _STEP_WRITES),
     Row("io.TextIOWrapper", "write", "to stop a divided pass before it writes to an open file"),
     Row("logging.FileHandler", "emit", "to stop a divided pass before it writes to a log"),
-    Row("torch", "save", _STEP_WRITES, "skip"),
-    Row("safetensors.torch", "save_file", _STEP_WRITES, "skip"),
-    Row("cv2", "imwrite", _STEP_WRITES, "skip"),
     Row("sys.stdout", "write", _STEP_WRITES, "skip"),
     Row("sys.stderr", "write", _STEP_WRITES, "skip"),
     *(Row(x.replace(":", "."), names, _STEP_WRITES, "skip") for x, (_, names) in TRACKERS.items()),

@@ -6,12 +6,15 @@ So a part of a name proves nothing, and neither does a random-looking value alon
 
 from __future__ import annotations
 
+import functools
+import io
 import json
 import os
 import re
 from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
+from typing import BinaryIO
 
 KEY_FOLDERS = frozenset({".ssh", ".gnupg", ".aws", ".azure", ".kube", ".docker", ".config"})
 
@@ -19,13 +22,26 @@ _SETTINGS = (".yaml", ".yml", ".toml", ".ini", ".cfg", ".conf", ".properties", "
 _CODE = (".py", ".ipynb")
 _TABLES = (".jsonl", ".ndjson", ".csv", ".tsv")
 
-_MAX_SEARCHED = {
-    ".json": 64 << 10,
-    ".ipynb": 16 << 20,  # its pictures make it large
-    **dict.fromkeys([*_SETTINGS, ".py", ".sh"], 1 << 20),
-}
+_OF_ANY_SIZE = (
+    *_SETTINGS,
+    *(".gin", ".jsonc", ".json5", ".jsonnet"),
+    *_CODE,
+    *(".pyw", ".pyx", ".js", ".ts", ".c", ".cpp", ".cu", ".h", ".lua", ".r", ".jl"),
+    *(".sh", ".bash", ".zsh", ".ps1", ".bat", ".cmd", ".slurm", ".sbatch"),
+)
+"""The endings of code and settings."""
+
+_MAX_JSON = 64 << 10
 _MAX_OTHER = 16 << 10
-"""Bytes up to which a file is searched, by its ending. A larger one is data."""
+"""Bytes up to which data are searched. JSON may also be settings, unless it is a list."""
+
+PIECE = 2 << 20
+"""Characters that are searched at a time, which bounds both memory and any pattern's time."""
+
+_OVERLAP = 256 << 10
+_LONGEST_SECRET = 4 << 10
+"""A piece repeats the end of the one before: all of a secret that was cut, and enough records to
+tell a column."""
 
 _RECORDS = 8
 """So many values for one name, or random words in one file, are a column of a data set."""
@@ -81,17 +97,22 @@ _HINT = re.compile(
 _DIGEST_NAME = re.compile(r"rev(ision)?\b|commit|sha\d*\b|md5|hash|digest|checksum|(\b|_)(uu)?id\b")
 _WORD = re.compile(r"(?<![\w+/=-])[\w+/=-]{20,200}(?![\w+/=-])")
 
-_GIVES_VALUE = re.compile(
-    rf"""(key|token|secret|pass[a-z_]{{0,7}}|pwd?|{_SERVICE})[\\"'\]]{{0,3}}\s*[:=>]"""
-    r"|--password|login\("
-)
-_WORDS_OF_VALUE = ("key", "token", "secret", "pass", "pw", "login(")
-_WORDS_OF_VALUE += tuple(re.split(r"\W", word)[0].rstrip("_") for word in _SERVICE.split("|"))
-"""Each match of that pattern has one of these, which are found many times faster."""
+_GIVES_VALUE = [
+    *(
+        re.compile(rf"""{word}[\\"'\]]{{0,3}}\s*[:=>]""")
+        for word in f"key|token|secret|pass[a-z_]{{0,7}}|pwd?|{_SERVICE}".split("|")
+    ),
+    re.compile("--password"),
+    re.compile(r"login\("),
+]
+"""These too begin with fixed letters."""
 
 _NAME = r"(?<![\w.-])([\w.-]{2,80})"
 _IN_QUOTES = r"""(?:"([^"\n]{1,300})"|'([^'\n]{1,300})')"""
 _IN_JSON = re.compile(r'"([\w .-]{2,80})"\s*:\s*"([^"\n]{1,300})"')
+_JSON_NAME = r'"([\w .-]{2,80})"\s*:'
+_JSON_TEXT = re.compile(rf'{_JSON_NAME}\s*"((?:[^"\\]++|\\.)*+)')
+_START_OF_ENTRY = re.compile(rf"\n|{_JSON_NAME}")
 _QUOTED = re.compile(rf"""{_NAME}(?:["']\]? *[:=]|(?: *: *str)? *=) *{_IN_QUOTES}""")
 _ELEMENT = re.compile(r"<([\w.-]{2,80})>([^<\n]{1,300})</")
 _IN_COMMAND = re.compile(
@@ -126,21 +147,87 @@ def is_key_file(
         data: Its content, if the caller has read it.
     """
     name = os.path.basename(path).lower()
-    if not is_searched(name, size):
-        return name.endswith(".kdbx")
-    if size <= _MAX_OTHER and _FILE_NAME.fullmatch(name):
+    if name.endswith(".kdbx") or (size <= _MAX_OTHER and _FILE_NAME.fullmatch(name)):
         return True
-    text = text_of(Path(path).read_bytes() if data is None else data)
-    if not text:
+    if not is_searched(path, size):
         return False
-    if size <= _MAX_OTHER and _PRIVATE_KEY.search(text):
-        return True
-    return (not is_program or suggests_secret(name)) and holds_secret(text, name)
+    is_left_to_caller = is_program and not suggests_secret(name)
+    if size > PIECE:
+        if is_left_to_caller:
+            return False
+        status = os.stat(path)
+        state = status.st_size, status.st_ino, status.st_mtime_ns, status.st_ctime_ns
+        return _large_file_holds_secret(os.path.abspath(path), state)
+    data = Path(path).read_bytes() if data is None else data
+    if size <= _MAX_OTHER:
+        text = text_of(data)
+        if is_left_to_caller:
+            return _PRIVATE_KEY.search(text) is not None
+        return bool(text) and holds_secret(text, name)
+    return not is_left_to_caller and stream_holds_secret(io.BytesIO(data), name)
+
+
+@functools.lru_cache(maxsize=1024)
+def _large_file_holds_secret(path: str, _state: tuple[int, ...]) -> bool:
+    """A transfer asks before each of a file's parts."""
+    with open(path, "rb") as stream:
+        return stream_holds_secret(stream, os.path.basename(path))
 
 
 def is_searched(path: Path | str, size: int) -> bool:
-    """Whether a file of this ending and size is searched for secrets."""
-    return size <= _MAX_OTHER or size <= _MAX_SEARCHED.get(os.path.splitext(path)[1].lower(), 0)
+    """Whether a file of this size is searched for secrets: code and settings, and small data."""
+    if size <= _MAX_OTHER:
+        return True
+    name = os.path.basename(path).lower()
+    if not name.endswith(".json"):
+        return name.endswith(_OF_ANY_SIZE) or _FILE_NAME.fullmatch(name) is not None
+    if size <= _MAX_JSON:
+        return True
+    try:
+        with open(path, "rb") as stream:
+            return not text_of(stream.read(_MAX_OTHER)).lstrip().startswith("[")
+    except OSError:  # whoever reads it will say so
+        return True
+
+
+def stream_holds_secret(stream: BinaryIO, file_name: str) -> bool:
+    """As `holds_secret`, for a file of any size. Closes the stream."""
+    has_records = stream.seek(0, os.SEEK_END) > _MAX_JSON and file_name.lower().endswith(".json")
+    for piece in _pieces(stream):
+        if not holds_secret(piece, file_name):
+            continue
+        if not has_records or holds_secret(_without_columns(piece), ".json"):
+            return True
+    return False
+
+
+def _pieces(stream: BinaryIO) -> Iterator[str]:
+    """A file's text in overlapping pieces, up to the first that is binary."""
+    stream.seek(0)
+    encoding = json.detect_encoding(stream.read(4))
+    stream.seek(0)
+    repeated = ""
+    with io.TextIOWrapper(stream, encoding, "replace", newline="") as text:
+        while (new := text.read(PIECE)) and "\0" not in new:
+            yield repeated + new
+            repeated = new[-_OVERLAP:]
+            # Half a line, or a sample's text without its column's name, would be misjudged.
+            if start := _START_OF_ENTRY.search(repeated, 0, _OVERLAP - _LONGEST_SECRET):
+                repeated = repeated[start.start() :]
+
+
+def _without_columns(text: str) -> str:
+    """JSON without the texts of a data set's records, such as code that mentions a token."""
+    values: dict[str, set[str]] = defaultdict(set)
+    for name, value in _JSON_TEXT.findall(text):
+        values[name].add(value)
+
+    def unless_sample(entry: re.Match[str]) -> str:
+        name, value = entry.groups()
+        is_token = any(form.match(value) for form in _TOKENS.values())
+        return entry[0] if is_token or len(values[name]) < _RECORDS else '"'
+
+    return _JSON_TEXT.sub(unless_sample, text)
 
 
 def has_key_name(path: Path) -> bool:
@@ -165,7 +252,7 @@ def holds_secret(text: str, file_name: str = "") -> bool:
         return True
     lower = text.lower()
     # Most files of a data set end here.
-    if not (any(word in lower for word in _WORDS_OF_VALUE) and _GIVES_VALUE.search(lower)):
+    if not any(pattern.search(lower) for pattern in _GIVES_VALUE):
         return False
     secrets: dict[str, set[str]] = defaultdict(set)
     for name, value in _settings_in(text, file_name):

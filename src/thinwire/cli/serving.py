@@ -13,6 +13,7 @@ from typer.core import TyperCommand
 
 from thinwire._base.installing import refuse_old_torch
 from thinwire._base.observing import VERBOSE
+from thinwire._base.system.terminal import ask_at_terminal
 from thinwire.cli._arguments import refuse_others
 from thinwire.cli._programs import AddressOption, VerboseOption
 from thinwire.cli.everyday import ConfigOption, DataOption, SetOption, TaskOption, given_settings
@@ -278,7 +279,8 @@ def join(
         typer.Argument(
             metavar="INVITATION | ADDRESS",
             help="The invitation that `share`, `run --hosts` or `serve --listen` has printed, or a "
-            "server's HOST[:PORT]. With shards, list all their addresses, separated by commas.",
+            "server's HOST[:PORT]. With shards, list all their addresses, separated by commas. "
+            "Left out, it is asked for, which keeps it from this PC's other users.",
             show_default=False,
         ),
     ] = "",
@@ -378,9 +380,19 @@ def join(
     if verbose:
         os.environ[VERBOSE] = "1"
     has_token = keys is not None or TOKEN in os.environ or TOKEN_FILE in os.environ
-    invitation = Invitation.parse(address) if is_invitation(address, has_token) else None
     if not address and not stay:
-        raise click.UsageError("Missing argument 'INVITATION | ADDRESS'.", context)
+        # The first host prints a whole command, and its user may have passed that on.
+        answer = ask_at_terminal("Paste the invitation: ").removeprefix("thinwire join ")
+        if answer.endswith(" SCRIPT ARGS"):
+            raise InputError(
+                "the first host sends no files, so name your own copy of the script: thinwire "
+                "join INVITATION SCRIPT ARGS"
+            )
+        stay = answer.endswith(" --stay")
+        address = answer.removesuffix(" --stay")
+        if not address:
+            raise click.UsageError("Missing argument 'INVITATION | ADDRESS'.", context)
+    invitation = Invitation.parse(address) if is_invitation(address, has_token) else None
     if not address or (invitation is not None and invitation.kind in _RUNS):
         if invitation is None or stay:
             refuse_others(context, (*_FOR_RUNS, "processes", "device", "patience"), "with --stay")

@@ -63,10 +63,10 @@ def _unlock(descriptor: int) -> None:
 
 
 @contextlib.contextmanager
-def sole_writer(path: Path) -> Iterator[None]:
+def sole_writer(path: Path, *, wait: bool = False) -> Iterator[None]:
     """Within, the file is locked, and anybody can still read it. Raises as `lock` does."""
     with open(_writers_lock(path), "ab") as file:
-        lock(file.fileno())
+        lock(file.fileno(), wait=wait)
         try:
             yield
         finally:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import glob
+import io
 import json
 import os
 import re
@@ -18,9 +19,9 @@ from thinwire._base.collecting import long_lived
 from thinwire._base.observing import tell
 from thinwire._base.printing import printable
 from thinwire._base.secrets import (
-    holds_secret,
     is_searched,
     is_secret_argument,
+    stream_holds_secret,
     suggests_secret,
     text_of,
 )
@@ -820,11 +821,11 @@ class _Collector:
         A copy without the value would be another program, which might compute something else.
         """
         selection = self._selection
-        names = [
-            selection.shown(file)
-            for file in sorted(set(files) - set(map(selection.absolute, send)))
-            if _holds_secret(self._rewritten.get(file) or file.read_bytes(), file.name)
-        ]
+        names = []
+        for file in sorted(set(files) - set(map(selection.absolute, send))):
+            source = self._rewritten.get(file) or file
+            if _holds_secret(described(file.name, source), source):
+                names.append(selection.shown(file))
         if not (places := [*self._secret_arguments, *names]):
             return
         other_way = "give --no-send, and start each joiner with its own script and arguments"
@@ -857,9 +858,10 @@ def _readable(candidate: Candidate) -> Candidate:
 
 
 @functools.lru_cache(maxsize=1024)
-def _holds_secret(content: bytes, name: str) -> bool:
+def _holds_secret(file: File, source: Path | bytes) -> bool:
     """A run lists its files twice."""
-    return holds_secret(text_of(content), name)
+    stream = io.BytesIO(source) if isinstance(source, bytes) else source.open("rb")
+    return stream_holds_secret(stream, file.name)
 
 
 def _is_output(key: str, patterns: Sequence[re.Pattern[str]] = (_OUTPUT, _LIKELY_OUTPUT)) -> bool:

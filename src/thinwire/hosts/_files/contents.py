@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from thinwire._base.secrets import is_key_file, is_searched
+from thinwire._base.secrets import PIECE, is_key_file, is_searched
 from thinwire.hosts._messages import File
 
 _COARSEST_TICK = 2.0
@@ -49,12 +49,21 @@ def described(name: str, source: Path | bytes, status: os.stat_result | None = N
     return File(name, size, digest)
 
 
+def digest_of(path: Path | str) -> str:
+    """A file's SHA-256."""
+    digest = hashlib.sha256()
+    # `hashlib.file_digest` would clear a large buffer for each small file.
+    with open(path, "rb", buffering=0) as stream:
+        while piece := stream.read(1 << 16):
+            digest.update(piece)
+    return digest.hexdigest()
+
+
 @functools.lru_cache(maxsize=_REMEMBERED)
 def _read(path: str, size: int, *_state: int) -> Content:
+    if size > PIECE or not is_searched(path, size):
+        # The digest first: a secret that is added in between then keeps the file here.
+        return Content(size, digest_of(path), is_key_file(path, size))
     with open(path, "rb", buffering=0) as stream:
-        if is_searched(path, size):
-            data = stream.read(size)
-            is_key = is_key_file(path, size, data=data)
-            return Content(len(data), hashlib.sha256(data).hexdigest(), is_key)
-        digest = hashlib.file_digest(stream, "sha256").hexdigest()
-        return Content(stream.tell(), digest, is_key_file(path, size))
+        data = stream.read(size)
+    return Content(len(data), hashlib.sha256(data).hexdigest(), is_key_file(path, size, data=data))

@@ -26,9 +26,8 @@ from thinwire._base.printing import say
 from thinwire._base.system.signals import describe_exit
 from thinwire.errors import InputError
 from thinwire.hosts._files.bundle import Bundle, make_bundle
-from thinwire.hosts._files.contents import described
+from thinwire.hosts._files.contents import described, digest_of
 from thinwire.hosts._files.databases import DATABASE, LOGS
-from thinwire.hosts._files.leftovers import digest_of
 from thinwire.hosts._files.named import named_by
 from thinwire.hosts._files.reads import Reads
 from thinwire.hosts._files.selection import Selection

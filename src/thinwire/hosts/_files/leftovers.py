@@ -7,7 +7,6 @@ and the joiner would go on with the old data or the old training without a word.
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import os
 import re
 import shutil
@@ -17,6 +16,7 @@ from pathlib import Path
 
 from thinwire._base.secrets import has_key_name
 from thinwire.errors import InputError
+from thinwire.hosts._files.contents import digest_of
 from thinwire.hosts._files.listing import some
 from thinwire.hosts._files.selection import MAX_FILES, Selection, is_text
 from thinwire.hosts._messages import File
@@ -31,16 +31,6 @@ _MODEL = re.compile(r"(adapter_)?model(-.*)?\.safetensors|(pytorch|adapter)_mode
 ESCAPES = re.compile(r"^/|^\w:|[\\\0]|(^|/)\.\.(/|$)")
 
 _NOT_READ = re.compile(r"\.set-aside|\.thinwire-.*|\.partial-.*|__pycache__")
-
-
-def digest_of(path: Path | str) -> str:
-    """A file's SHA-256."""
-    digest = hashlib.sha256()
-    # `hashlib.file_digest` would clear a large buffer for each small file.
-    with open(path, "rb", buffering=0) as stream:
-        while piece := stream.read(1 << 16):
-            digest.update(piece)
-    return digest.hexdigest()
 
 
 def _digest_of_model(checkpoint: Path) -> str:

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import itertools
-import operator
 import os
 import sys
 import tempfile
@@ -17,26 +15,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from thinwire._base.file_accesses import Access, Kind, watch_files
 from thinwire._base.importing import when_imported
 from thinwire._base.patching import patch
 from thinwire._base.system.files import state_folder
 from thinwire._base.system.opened import OpenedFiles
 from thinwire._base.system.processes import CAN_PASS_DESCRIPTORS, files_in_use
 from thinwire.hosts._files.databases import INDEX, LOGS, Originals, parse_database
-
-_PATH_AT = {
-    "open": 0,
-    "os.listdir": 0,
-    "os.scandir": 0,
-    "os.mkdir": 0,
-    "os.rename": 1,
-    "sqlite3.connect": 0,
-    "ctypes.dlopen": 0,
-    "import": 1,
-}
-"""Python's audit events that name a path, and its position among their arguments."""
-
-_STARTS_PROGRAM = ("subprocess.Popen", "os.system", "os.posix_spawn", "os.spawn")
 
 _CLOCK_TICK = 0.02
 """Seconds by which the time of a file's change may lag behind `time.time`."""
@@ -75,16 +60,12 @@ class Reads:
         self._program_started: float | None = None
         self._reported = 0
         self._thread = threading.local()
-        self._hook: Any = functools.partial(self._on_event)
+        self._stop_watching: Callable[[], None] | None = None
         self._of_workers: Any = None
         self._by_anybody: OpenedFiles | None = None
         # Imports read thousands of an environment's files, and the lobby reads pairings' secrets.
         folders = [sys.prefix, os.path.realpath(state_folder())]
         self._ignored = tuple(x + os.sep for x in folders if x.startswith(self._prefix))
-        libraries = (os.path.join(x, "") for x in sys.path if x.endswith("-packages"))
-        self._libraries = tuple(
-            x for x in libraries if not (self._prefix.startswith(x) or self._is_inside(x))
-        )
 
     def start(self) -> None:
         """Begin to watch."""
@@ -93,14 +74,14 @@ class Reads:
         folders = dict(_nearest_folders(self._root))
         self._names_at_start = {x: names for x, names in folders.items() if len(names) < _GLANCE}
         self._by_anybody = OpenedFiles(folders)
-        sys.addaudithook(self._hook)
+        self._stop_watching = watch_files(self._on_access)
         if CAN_PASS_DESCRIPTORS:
             target = "multiprocessing.spawn.get_preparation_data"
             when_imported("multiprocessing.spawn", lambda x: patch(target, self._prepare, on=x))
 
     def _prepare(self, plain: Callable[[str], dict[str, Any]], name: str) -> dict[str, Any]:
         """A worker that isn't forked, as by default from Python 3.14 on, unpickles this first."""
-        if self._of_workers is None or self._hook.func is operator.is_:
+        if self._of_workers is None or self._stop_watching is None:
             return plain(name)
         return plain(name) | {"thinwire's reads": _InWorker(self._root, self._of_workers.fileno())}
 
@@ -109,8 +90,10 @@ class Reads:
         self._thread.is_ignored = True
 
     def stop(self) -> None:
-        """End the watching. An audit hook can't be removed, so it becomes a cheap C function."""
-        self._hook.__setstate__((operator.is_, (), None, None))
+        """End the watching."""
+        if self._stop_watching is not None:
+            self._stop_watching()
+            self._stop_watching = None
         self._end_program_span()
         while self._names_at_start:
             self._note_native_files(*self._names_at_start.popitem())
@@ -172,38 +155,21 @@ class Reads:
             self._program_spans.append((began - _CLOCK_TICK, time.time()))
             self._program_started = None
 
-    def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event not in _PATH_AT and event not in _STARTS_PROGRAM:
+    def _on_access(self, access: Access) -> None:
+        if getattr(self._thread, "is_ignored", False) or access.kind is Kind.REMOVE:
             return
-        if getattr(self._thread, "is_ignored", False):
-            return
-        if event in _STARTS_PROGRAM:
+        if access.kind is Kind.COMMAND:
             self._thread.has_program = True
             self._program_started = self._program_started or time.time()
             return
-        if self._is_library(event, arguments):
-            return
+        if getattr(self._thread, "has_program", False):
+            self._thread.has_program = False
+            self._end_program_span()
         with contextlib.suppress(Exception):  # or the script's own call would fail
-            path = os.fsdecode(arguments[_PATH_AT[event]])
-            if getattr(self._thread, "has_program", False):
-                self._thread.has_program = False
-                self._end_program_span()
-            if event == "sqlite3.connect":
-                self._note_database(parse_database(path)[0])
+            if access.kind is Kind.DATABASE:
+                self._note_database(parse_database(access.path)[0])
             else:
-                self._note(event, os.path.abspath(path), arguments)
-
-    def _is_library(self, event: str, arguments: tuple[Any, ...]) -> bool:
-        """A quick test for the ten thousand events of importing torch, none of which matters."""
-        if event == "import":
-            return len(arguments) > 1 and arguments[1] is None
-        if event != "open" or len(arguments) < 3 or self._program_started is not None:
-            return False
-        path = arguments[0]
-        flags = arguments[2]
-        if type(path) is not str or type(flags) is not int or flags & os.O_CREAT:
-            return False
-        return path.startswith(self._libraries) and ".." not in path
+                self._note(os.path.abspath(access.path), access)
 
     def _note_database(self, file: str) -> None:
         if not file:
@@ -217,17 +183,13 @@ class Reads:
             elif self._is_inside(name):
                 self._note_reading(name)
 
-    def _note(self, event: str, path: str, arguments: tuple[Any, ...]) -> None:
-        flags = arguments[2] if event == "open" else 0
-        creates = event in ("os.mkdir", "os.rename") or flags & os.O_CREAT
-        if creates and not os.path.lexists(path):
+    def _note(self, path: str, access: Access) -> None:
+        if access.flags & os.O_CREAT and not os.path.lexists(path):
             self._made.add(path)
         elif not self._is_inside(path):
             return
-        elif event in ("os.mkdir", "os.rename") or flags & (os.O_WRONLY | os.O_TRUNC):
+        elif access.kind in (Kind.WRITE, Kind.MAKE, Kind.MOVE) or access.flags & os.O_WRONLY:
             self._written.add(path)
-        elif event == "os.listdir" and "importlib" in sys._getframe(2).f_code.co_filename:
-            return  # Python looks for a module
         else:
             self._note_reading(path)
 
@@ -258,7 +220,7 @@ def _watch_worker(root: Path, descriptor: Any) -> None:
     reads = Reads(root)
     reads._pid = os.getppid()
     reads._of_workers = os.fdopen(descriptor.detach(), "ab", buffering=0)
-    sys.addaudithook(reads._hook)
+    watch_files(reads._on_access)
 
 
 def _nearest_folders(root: Path) -> Iterator[tuple[Path, set[str]]]:

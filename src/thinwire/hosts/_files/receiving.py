@@ -27,7 +27,8 @@ from thinwire._base.system.names import stored_as, unstorable_here
 from thinwire._base.system.shell import command_line
 from thinwire.errors import InputError
 from thinwire.hosts._channel import Channel, EndedError, transferring
-from thinwire.hosts._files.leftovers import ESCAPES, digest_of
+from thinwire.hosts._files.contents import digest_of
+from thinwire.hosts._files.leftovers import ESCAPES
 from thinwire.hosts._files.listing import headed, listing, some, total
 from thinwire.hosts._files.packages import compare_packages
 from thinwire.hosts._files.selection import MAX_BYTES, MAX_FILES

@@ -18,9 +18,11 @@ from thinwire._base.secrets import is_searched
 from thinwire._base.system.names import unstorable
 from thinwire.hosts._channel import PIECE, Channel, EndedError, transferring
 from thinwire.hosts._files.bundle import Bundle
+from thinwire.hosts._files.contents import digest_of
 from thinwire.hosts._files.listing import headed, total
 from thinwire.hosts._messages import Alive, File, Hello, Offer, Wanted
 from thinwire.hosts._version import describe_mismatch
+from thinwire.run._unedited._requests import signature
 
 ANSWER = 3600.0
 """Seconds that a joiner has to read the list, to answer, and to look at what it already has."""
@@ -145,20 +147,21 @@ def _send_files(channel: Channel, bundle: Bundle, wanted: Wanted) -> None:
 
 def _send_file(channel: Channel, file: File, source: Path | bytes, offset: int) -> None:
     """Exactly the announced number of bytes go. If the file has changed, its digest shows it."""
-    if isinstance(source, Path) and is_searched(source, file.size):
-        source = _as_listed(file, source)
     if isinstance(source, bytes):
         channel.write(source[offset:])
         return
     left = max(0, file.size - offset)
-    try:
-        with source.open("rb") as stream:
-            stream.seek(file.size - left)
-            while left and (piece := stream.read(min(left, PIECE))):
-                channel.write(piece)
-                left -= len(piece)
-    except OSError:
-        pass
+    checked = signature(source)
+    # Such a file's changes stay here, since nobody has searched them for a secret.
+    is_guarded = is_searched(source, file.size)
+    with contextlib.suppress(OSError), source.open("rb") as stream:
+        is_as_listed = not is_guarded or digest_of(source) == file.digest
+        stream.seek(file.size - left)
+        while is_as_listed and (piece := stream.read(min(left, PIECE))):
+            if is_guarded and signature(source) != checked:
+                break
+            channel.write(piece)
+            left -= len(piece)
     while left:
         channel.write(bytes(size := min(left, PIECE)))
         left -= size

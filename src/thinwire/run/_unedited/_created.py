@@ -1,8 +1,8 @@
 """Keeps a second attempt from stumbling over the files of the first; see `restart.py`.
 
 Each rank notes in the mailbox what it creates. When the ranks have been killed, the launcher moves
-that aside, and puts back what they have replaced (`_originals.py`). So the script finds what it
-found the first time. Nothing else is touched, also where it lies in a folder of the ranks'.
+that aside, and puts back what they have replaced or removed (`run/_originals.py`). So the script
+finds what it found the first time. Nothing else is touched, also in a folder of the ranks'.
 
 Data stay, because making them again may take hours. No rule tells them from results for certain.
 So each outermost new path is judged with all that is in it, and it counts as data if nothing was
@@ -19,6 +19,7 @@ import os
 import re
 import shutil
 import sys
+import tempfile
 import time
 import traceback
 from collections.abc import Callable, Iterator
@@ -26,10 +27,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from types import FrameType
 
+from thinwire._base.file_accesses import Access, Kind
 from thinwire._base.system.files import appending, open_descriptor
-from thinwire.run._file_accesses import Access, Kind, listed, place_in, watch_files
+from thinwire.run._file_accesses import listed, place_in, watch_own_files
+from thinwire.run._originals import SMALL, Keeper, discard, has_changed, read_notes, settle
 from thinwire.run._unedited._mailbox import Mailbox
-from thinwire.run._unedited._originals import Originals, put_back
 from thinwire.run._unedited._requests import SET_ASIDE
 
 _DOWNLOADS = re.compile(r"download|urlretrieve|extract_(archive|member)|://|\b(tar|unzip)\b")
@@ -40,6 +42,10 @@ _GUARD_LINES = 3
 
 _KNOWN_FOLDERS = 4096
 
+_MAX_FROM_OTHER_DISKS = 1 << 30
+"""Bytes of unread files that are copied before their removal, where no hard link can keep them. A
+script may begin by clearing a scratch disk that is larger than the working folder's."""
+
 _MADE, _INSISTS, _DOWNLOADED, _TEMPORARY = "made", "insists", "downloaded", "temporary"
 _BY_COMMAND, _MOVED, _READ = "by command", "moved", "read"
 """The marks of a path in the notes. A script that *insists* fails if the path is there."""
@@ -47,20 +53,71 @@ _BY_COMMAND, _MOVED, _READ = "by command", "moved", "read"
 
 def note_creations(mailbox: Mailbox) -> Callable[[], None]:
     """Have this rank and its forked children note what they create. Returns how to stop."""
-    originals = Originals(mailbox)
-    stop_watching = watch_files(_Notes(mailbox.created(mailbox.rank), originals).on_access)
+    notes = _Notes(mailbox.created(mailbox.rank), _Originals(mailbox))
+    stop_watching = watch_own_files(notes.on_access)
 
     def stop() -> None:
         stop_watching()
-        originals.discard()
+        discard_originals(mailbox)
 
     return stop
+
+
+def discard_originals(mailbox: Mailbox) -> None:
+    """Nothing starts again any more, so free the disk."""
+    if discard(mailbox.originals):
+        mailbox.no_restart.write()
+
+
+class _Originals:
+    """Keeps all that a rank removes, and what it replaces, such as the checkpoint that it has
+    resumed from. Before the training it may also prepare data anew, so it must have read that."""
+
+    def __init__(self, mailbox: Mailbox):
+        self._mailbox = mailbox
+        self._work = Path.cwd()
+        self._disk = self._work.stat().st_dev
+        # In the working folder, since a hard link can't lead to another disk.
+        copies = self._work / SET_ASIDE / f"originals-{os.getpid()}"
+        self._keeper = Keeper(mailbox.originals, copies, self._work, self._wants, may_link=True)
+        self._has_started = False
+        self._read: set[Path] = set()
+        self._room = _MAX_FROM_OTHER_DISKS
+
+    def on_access(self, access: Access) -> bool:
+        """See `Keeper`."""
+        if access.kind in (Kind.READ, Kind.MAY_WRITE) and not self._is_training():
+            self._read.add(Path(os.path.realpath(access.path)))
+        try:
+            return self._keeper.on_access(access)
+        except OSError:  # as on a full disk. The script goes on, but must not start again.
+            self._mailbox.no_restart.write()
+            return False
+
+    def _wants(self, path: Path, kind: Kind, status: os.stat_result) -> bool:
+        if kind in (Kind.MAY_WRITE, Kind.COMMAND):
+            return kind is Kind.MAY_WRITE and status.st_size <= SMALL
+        if path in self._read or self._is_training():
+            return True
+        is_temporary = path.is_relative_to(os.path.realpath(tempfile.gettempdir()))
+        if kind is not Kind.REMOVE or (is_temporary and not path.is_relative_to(self._work)):
+            return False
+        if status.st_dev != self._disk:
+            self._room -= status.st_size
+            if self._room < 0:
+                raise OSError(f"{path} is too large to keep")
+        return True
+
+    def _is_training(self) -> bool:
+        """A loader asks for each sample's file, so the answer is kept."""
+        self._has_started = self._has_started or self._mailbox.started.exists()
+        return self._has_started
 
 
 class _Notes:
     """A rank's side: one line of JSON for each event, written before the event."""
 
-    def __init__(self, file: Path, originals: Originals):
+    def __init__(self, file: Path, originals: _Originals):
         self._file = file
         self._originals = originals
         self._unread: set[str] = set()
@@ -121,7 +178,7 @@ def _marks_of(access: Access, frames: list[FrameType]) -> list[str]:
         marks.append(_DOWNLOADED)
     if any(_package(frame) == "tempfile" for frame in frames):
         marks.append(_TEMPORARY)
-    elif access.is_exclusive and _insists(frames):
+    elif access.flags & os.O_EXCL and _insists(frames):
         marks.append(_INSISTS)
     return marks
 
@@ -226,8 +283,9 @@ def set_aside(mailbox: Mailbox, folder: Path) -> list[str]:
     if moved:
         names = listed(moved, folder)
         lines.insert(0, f"what the first attempt has created is now in {target}: {names}")
-    if restored := put_back(mailbox, folder, target):
-        lines.append(f"what the first attempt has replaced is back: {listed(restored, folder)}")
+    if restored := settle(mailbox.originals, folder, target):
+        names = listed(restored, folder)
+        lines.append(f"what the first attempt has replaced or removed is back: {names}")
     return lines
 
 
@@ -237,12 +295,19 @@ def _results(mailbox: Mailbox, folder: Path) -> list[_Tree]:
     results: list[_Tree] = []
     undecided: list[_Tree] = []
     inputs: list[_Tree] = []
+    # What the script has prepared in place of removed files must not be mixed with those.
+    removals = [x for x in read_notes(mailbox.originals) if x.event == "removed" and x.time < began]
+    cleared = {Path(note.path).parent for note in removals if has_changed(note)}
+    remade = {parent for place in cleared for parent in (place, *place.parents)}
     for tree in _trees(mailbox):
         if _TEMPORARY in tree.own[tree.root]:  # the next one gets another name
             continue
         is_cache = "cache" in tree.root.name.lower()
+        parent = tree.root.parent
+        is_beside_removed = parent in cleared and (parent != folder or tree.root.is_file())
+        is_in_the_way = is_beside_removed or tree.root in remade
         with contextlib.suppress(OSError):  # somebody else is changing it
-            if not is_cache and tree.is_result(began):
+            if is_in_the_way or (not is_cache and tree.is_result(began)):
                 results.append(tree)
             elif is_cache or tree.is_input:
                 inputs.append(tree)

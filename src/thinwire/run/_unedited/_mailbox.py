@@ -15,8 +15,8 @@ sends the signal. If the script then saves no weights, rank 0 rescues them.
 A restart (`restart.py`). A rank names its level in `restart`, and then writes `error`. While
 `trial` exists, unequal batches are being tried, and any failure asks for equal ones. The launchers
 kill all ranks, and cut the run's record back to the size that rank 0 has noted in `record`. They
-move aside what each rank has listed in `created` (`_created.py`), put back what it has listed in
-`originals` (`_originals.py`), and start new ranks with a new mailbox. `no_restart` forbids that.
+move aside what each rank has listed in `created` (`_created.py`), put back what is listed in
+`originals`, and start new ranks with a new mailbox. `no_restart` forbids that.
 
 Going on (`_going_on.py`). `go_on` exists while rank 0 could do without a joiner. The first host's
 launcher then writes a file `lost` for each lost joiner, and rank 0 decides.
@@ -217,13 +217,10 @@ class Mailbox:
         """Those files `created` that exist."""
         return sorted(Path(self.folder).glob("created-*"))
 
-    def originals(self, process: int) -> Path:
-        """Grows by a line for each older file that the process keeps."""
-        return Path(self.folder, f"originals-{process}")
-
-    def all_originals(self) -> list[Path]:
-        """Those files `originals` that exist."""
-        return sorted(Path(self.folder).glob("originals-*"))
+    @property
+    def originals(self) -> Path:
+        """Grows by a line for each older file that the ranks keep."""
+        return Path(self.folder, "originals")
 
     def _file(self, name: str) -> File:
         return File(Path(self.folder, name) if self.folder else None)

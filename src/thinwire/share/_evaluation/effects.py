@@ -21,7 +21,7 @@ from torch import nn
 
 from thinwire._base.torch_internals import version
 from thinwire.share._errors import SEPARATE_STAGES, UndividableError
-from thinwire.share._joiner.written import noting_native_writes, noting_opens
+from thinwire.share._joiner.written import noting_files
 from thinwire.share._script.globals import is_of_script, methods_of
 from thinwire.share._script.marks import MAX_ITEMS, Items, Path, name_of
 from thinwire.share._script.random import generator_digests
@@ -130,7 +130,7 @@ class Unmarked:
         self._is_first = False
         traces = {name: self._trace(value) for name, value in objects.items()}
         generators = generator_digests(device)
-        with noting_opens(self._note_file), noting_native_writes(self._note_file):
+        with noting_files(self._note_file):
             yield
         if generator_digests(device) != generators:
             self.has_drawn = True

@@ -18,11 +18,12 @@ from dataclasses import dataclass
 from typing import Any
 
 from thinwire._base import log
+from thinwire._base.file_accesses import Access, Kind, watch_files
 from thinwire._base.patches import TRACKERS
 from thinwire._base.patching import patch, this_thread
 
-Note = Callable[[str, Any], None]
-"""Gets a path that is written, and the file if that stays open."""
+Note = Callable[[str], None]
+"""Gets the name of a file or a tracker that is written to."""
 
 _HOUSEKEEPING = (
     *("thinwire", "torch", "triton", "numba", "filelock"),
@@ -33,49 +34,32 @@ _OF_STANDARD_LIBRARY = ("importlib", "tempfile", "warnings", "_py_warnings")
 
 _WRAPPERS = (
     __name__,
+    "thinwire._base.file_accesses",
     "thinwire._base.patching",
     "thinwire.hosts._share.overlay",
     "thinwire.share._pool.writes",
+    "torch.serialization",
+    "safetensors.torch",
+    "safetensors.numpy",
 )
-
-_NATIVE_WRITERS = {
-    "torch.save": (1, "f"),
-    "safetensors.torch.save_file": (1, "filename"),
-    "cv2.imwrite": (0, "filename"),
-}
-"""The functions that get past Python's `open`, each with the position and name of its path."""
+"""The modules that write for their caller."""
 
 
 @contextlib.contextmanager
-def noting_opens(note: Note) -> Iterator[None]:
-    """Note each file that this thread opens for writing."""
+def noting_files(note: Note, *, is_native_only: bool = False) -> Iterator[None]:
+    """Note each result that this thread is about to open for writing. See `watch_files`."""
     thread = this_thread()
 
-    def opened(plain: Callable[..., Any], file: Any, mode: Any = "r", *rest: Any, **more: Any):
-        result = plain(file, mode, *rest, **more)
-        if this_thread() == thread and not set(str(mode)).isdisjoint("wax+"):
-            _note_path(note, file, result)
-        return result
+    def on_access(access: Access) -> None:
+        is_written = access.kind in (Kind.WRITE, Kind.EXTEND, Kind.MAY_WRITE)
+        if is_written and this_thread() == thread and access.path != os.devnull and is_result():
+            note(access.path)
 
-    with patch("builtins.open", opened), patch("io.open", opened):
+    stop = watch_files(on_access, is_native_only=is_native_only)
+    try:
         yield
-
-
-@contextlib.contextmanager
-def noting_native_writes(note: Note) -> Iterator[None]:
-    """Note the files of the `_NATIVE_WRITERS` that have been imported."""
-    thread = this_thread()
-
-    def write(position: int, name: str, plain: Callable[..., Any], /, *args: Any, **more: Any):
-        if this_thread() == thread:
-            _note_path(note, args[position] if position < len(args) else more.get(name), None)
-        return plain(*args, **more)
-
-    with contextlib.ExitStack() as patches:
-        for target, path in _NATIVE_WRITERS.items():
-            if module := sys.modules.get(target.rpartition(".")[0]):
-                patches.enter_context(patch(target, functools.partial(write, *path), on=module))
-        yield
+    finally:
+        stop()
 
 
 @contextlib.contextmanager
@@ -83,7 +67,7 @@ def noting_trackers(note: Note) -> Iterator[None]:
     """Note each entry for one of the `TRACKERS` that have been imported."""
 
     def track(tracker: str, plain: Callable[..., Any], /, *args: Any, **more: Any) -> Any:
-        note(tracker, None)
+        note(tracker)
         return plain(*args, **more)
 
     with contextlib.ExitStack() as patches:
@@ -97,13 +81,6 @@ def noting_trackers(note: Note) -> Iterator[None]:
                     around = functools.partial(track, tracker)
                     patches.enter_context(patch(target, around, on=found))
         yield
-
-
-def _note_path(note: Note, path: Any, file: Any) -> None:
-    if isinstance(path, str | bytes | os.PathLike) and is_result():
-        name = os.fsdecode(path)
-        if name != os.devnull:
-            note(name, file)
 
 
 def is_result() -> bool:
@@ -144,17 +121,34 @@ class Written:
         self._patches = contextlib.ExitStack()
 
     def watch_script(self) -> None:
-        """Note the files that are opened from now on."""
-        self._patches.enter_context(noting_opens(self._note_file))
+        """Note the files that this thread opens for writing from now on.
+
+        An audit event doesn't give the open file, whose position shows the later writes. And its
+        hook would slow down every pass.
+        """
+        thread = this_thread()
+
+        def opened(plain: Callable[..., Any], path: Any, mode: Any = "r", *rest: Any, **more: Any):
+            file = plain(path, mode, *rest, **more)
+            if this_thread() != thread or set(str(mode)).isdisjoint("wax+"):
+                return file
+            name = os.fsdecode(path) if isinstance(path, str | bytes | os.PathLike) else os.devnull
+            if name != os.devnull and is_result():
+                self._files[file] = name
+                self._note(name)
+            return file
+
+        self._patches.enter_context(patch("builtins.open", opened))
+        self._patches.enter_context(patch("io.open", opened))
 
     def watch_passes(self) -> None:
         """Watch the terminal, and the libraries that the script has imported."""
-        self._patches.enter_context(noting_native_writes(self._note_file))
+        self._patches.enter_context(noting_files(self._note, is_native_only=True))
         for stream in ("stdout", "stderr"):
             with log.tolerating(f"watching {stream}"):  # the script may have put anything there
                 printed = patch(f"sys.{stream}.write", self._print, on=getattr(sys, stream))
                 self._patches.enter_context(printed)
-        self._patches.enter_context(noting_trackers(self._note_file))
+        self._patches.enter_context(noting_trackers(self._note))
 
     def close(self) -> None:
         """Leave all libraries as they were."""
@@ -184,15 +178,9 @@ class Written:
             self._positions = self._read_positions()
 
     def _note(self, name: str) -> None:
-        if self._writes is not None:
-            self._writes.name = self._writes.name or name
-
-    def _note_file(self, path: str, file: Any) -> None:
-        # The joiner's folder is a copy of the first host's.
-        name = path.removeprefix(os.path.join(os.getcwd(), ""))
-        self._note(name)
-        if file is not None:
-            self._files[file] = name
+        if self._writes is not None and not self._writes.name:
+            # The joiner's folder is a copy of the first host's, and an overlay's lies deeper.
+            self._writes.name = name.rpartition(os.path.join(os.getcwd(), ""))[2]
 
     def _print(self, plain: Callable[..., Any], *args: Any) -> Any:
         if self._writes is not None and is_result():

@@ -17,7 +17,7 @@ from typing import Any
 
 from thinwire._base.patching import patch, this_thread
 from thinwire.share._errors import WritesError
-from thinwire.share._joiner.written import is_result, noting_native_writes, noting_trackers
+from thinwire.share._joiner.written import is_result, noting_files, noting_trackers
 from thinwire.share._script.fingerprints import Identity
 from thinwire.share._script.marks import name_of
 from thinwire.share._script.state import State
@@ -37,7 +37,7 @@ def stopping_writes(state: State) -> Iterator[None]:
     thread = this_thread()
     names: list[str] = []
 
-    def stop(name: str, _: object = None) -> None:
+    def stop(name: str) -> None:
         if this_thread() == thread:
             names.append(name)
             raise WritesError(name)
@@ -46,23 +46,16 @@ def stopping_writes(state: State) -> Iterator[None]:
         if name != os.devnull and is_result():
             stop(name)
 
-    def opened(plain: Callable[..., Any], file: Any, mode: Any = "r", *rest: Any, **more: Any):
-        if isinstance(file, str | bytes | os.PathLike) and not set(str(mode)).isdisjoint("wax+"):
-            stop_at_file(os.fsdecode(file))
-        return plain(file, mode, *rest, **more)
-
     def logged(plain: Callable[..., Any], handler: Any, record: Any) -> Any:
         stop_at_file(handler.baseFilename)
         return plain(handler, record)
 
     try:
         with (
-            patch("builtins.open", opened),
-            patch("io.open", opened),
             patch("logging.FileHandler.emit", logged),
-            noting_native_writes(stop),
             noting_trackers(stop),
             _noting_open_files(state, stop_at_file),
+            noting_files(stop),
         ):
             yield
     except Exception:
