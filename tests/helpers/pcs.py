@@ -55,12 +55,24 @@ class Pc:
         light = prelude + WITHOUT_TORCH.format(notice=notice, engine=ENGINE)
         self._program = ["-m", "thinwire"] if torch else ["-c", light]
         self.process = None
+        self._terminal = None
         self.is_job = False  # whether it gets a process group of its own, as from a shell
 
     def write(self, files: dict[str, str]) -> None:
         for name, text in files.items():
             (self.folder / name).parent.mkdir(parents=True, exist_ok=True)
             (self.folder / name).write_text(text)
+
+    def open_terminal(self) -> None:
+        """Later commands read from a terminal, at which `type` answers."""
+        self._terminal = os.openpty()
+
+    def close_terminal(self) -> None:
+        for descriptor in self._terminal or ():
+            os.close(descriptor)
+
+    def type(self, line: str) -> None:
+        os.write(self._terminal[0], f"{line}\n".encode())
 
     def start(self, *words, answer: str = "", env=None) -> "Pc":
         self.stop()
@@ -69,13 +81,14 @@ class Pc:
                 [*self._prefix, sys.executable, *self._program, *map(str, words)],
                 cwd=self.folder,
                 env=os.environ | {"HOME": str(self.home)} | (env or {}),
-                stdin=subprocess.PIPE,
+                stdin=self._terminal[1] if self._terminal else subprocess.PIPE,
                 stdout=log,
                 stderr=log,
                 process_group=0 if self.is_job else None,
             )
-        self.process.stdin.write(answer.encode())
-        self.process.stdin.close()
+        if not self._terminal:
+            self.process.stdin.write(answer.encode())
+            self.process.stdin.close()
         return self
 
     def host(self, *words, hosts=2, listen="127.0.0.1:0", env=None) -> str:

@@ -18,6 +18,7 @@ def pc(tmp_path):
     yield make
     for machine in made:
         machine.stop()
+        machine.close_terminal()
 
 
 @pytest.fixture

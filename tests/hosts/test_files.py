@@ -65,7 +65,10 @@ class Exchange:
             listener.start(serve)
             sock, _ = find_host(Invitation.to(listener.address, KEYS), Purpose.FILES, 30)
             try:
-                return receiving.fetch(Channel(sock, "", 30), "b", script, yes, self.joiner.append)
+                receiver = receiving.Receiver("b", script, yes, self.joiner.append)
+                with contextlib.closing(receiver):
+                    receiver.fetch(Channel(sock, "", 30))
+                return receiver.folder, receiver.words
             finally:
                 done.set()
                 sock.close()

@@ -5,6 +5,7 @@ import ctypes
 import os
 import sqlite3
 import subprocess
+import time
 
 import pytest
 
@@ -81,7 +82,8 @@ def test_native_codes_files_are_the_scripts_own_and_another_programs_are_not(lis
         subprocess.run(["touch", "prepared.bin"], check=True)
         for name in ("prepared.bin", "data/old.h5"):
             open(name).close()
-        while os.stat("prepared.bin").st_ctime + 0.05 > os.stat("data").st_ctime:
+        opened_at = time.time()
+        while opened_at + 0.05 > os.stat("data").st_ctime:
             os.utime("data")  # until the file system's clock has moved on
         create_natively("data/new.h5")
         create_natively("cache.bin")

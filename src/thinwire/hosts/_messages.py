@@ -9,8 +9,9 @@
                      ←     Note, now and then; another Offer if files have changed
                      ←     Start for `run --hosts`, or Help for `share`
     Alive, Done      ↔     Alive, Note, Done
-    Again            →     if a rank asks for a restart
-                     ←     another Start
+    Again or Failed  →     if a rank asks for a restart, or has failed
+                     ←     Advice, after Failed, if the ranks don't start again
+    Halt             ↔     Halt, if they may; then all from the Offer on, or End
 
 A joiner that comes before a shared script trains gets an early Offer and an early Help first.
 
@@ -191,10 +192,30 @@ class Start(_Message, kw_only=True, frozen=True):
 
 
 class Again(_Message, kw_only=True, frozen=True):
-    """A joiner's rank asks for this restart, after so many others."""
+    """A joiner's rank asks for this restart."""
 
     fallback: Fallback
-    num_earlier: _Count
+
+
+class Failed(_Message, kw_only=True, frozen=True):
+    """A joiner's rank has failed. Only the first host can tell whether that is for lack of a file.
+
+    Attributes:
+        may_restart: Whether the joiner could undo what its ranks have done to its files.
+    """
+
+    error: _Line
+    may_restart: bool
+
+
+class Advice(_Message, kw_only=True, frozen=True):
+    """What a failed joiner's error is to say about the files that it lacks."""
+
+    text: str
+
+
+class Halt(_Message, kw_only=True, frozen=True):
+    """The joiner is to end its ranks for another start. It answers with the same when it has."""
 
 
 class Help(_Message, kw_only=True, frozen=True):
@@ -307,6 +328,9 @@ Message = (
     | Ready
     | Start
     | Again
+    | Failed
+    | Advice
+    | Halt
     | Help
     | Invite
     | Note

@@ -21,20 +21,22 @@ import msgspec
 from thinwire._base import log
 from thinwire._base.observing import explain
 from thinwire._base.parts import parse_rank_parts
-from thinwire._base.printing import say
+from thinwire._base.printing import printable, say
 from thinwire._base.system.awake import staying_awake
 from thinwire._base.system.sockets import keep_alive
+from thinwire._base.system.terminal import has_terminal
 from thinwire.hosts._channel import Channel, EndedError
 from thinwire.hosts._files.bundle import Bundle, make_bundle
 from thinwire.hosts._files.hub import FirstHostsFolder
 from thinwire.hosts._files.leftovers import removed_here
-from thinwire.hosts._files.listing import counted, some
+from thinwire.hosts._files.listing import counted, send_options, some, total
 from thinwire.hosts._files.on_demand import Offers
 from thinwire.hosts._files.sending import ANSWER, announcement, hand_out, host_name
 from thinwire.hosts._meeting.lobby import Lobby
 from thinwire.hosts._meeting.ports import rank_ports
-from thinwire.hosts._messages import Again, Hello, Note, Ready, Start
+from thinwire.hosts._messages import Halt, Hello, Note, Ready, Start
 from thinwire.hosts._ranks.kernels import compiling_ahead
+from thinwire.hosts._ranks.lacking import Lacking, without_advice
 from thinwire.hosts._ranks.placement import DEFAULTS, Placement, lasting
 from thinwire.hosts._ranks.ranks import Ranks, check_processes, readiness, seed_in
 from thinwire.hosts._ranks.relaying import open_relay
@@ -43,12 +45,13 @@ from thinwire.hosts._ranks.watch import (
     TOGETHER_AGAIN,
     TRUST,
     UNENCRYPTED,
+    Setback,
     Watch,
-    describe_restart,
     describe_start,
     telling,
 )
 from thinwire.hosts._version import code_version
+from thinwire.run._unedited.restart import HAS_WORK
 from thinwire.run.program import Program
 from thinwire.wire._address import is_loopback
 from thinwire.wire._invitations.address import Address
@@ -134,7 +137,7 @@ def host_run(request: Hosting) -> None:
                 say("\n".join(_directions(request, bundle, lobby)))
                 lobby.open(joiners)
             store = _open_store()  # imports torch, while the invitation travels
-            joiners.store_port = store.port
+            joiners.store = store
             start = joiners.gather(own)
             channels = joiners.channels()
             placement = Placement(
@@ -154,24 +157,22 @@ def host_run(request: Hosting) -> None:
             )
             ranks = stack.enter_context(Ranks(placement, joiners.folders[-1]))
             watch = partial(Watch, channels=channels, is_first=True, silence=request.silence)
-            while isinstance(again := watch(ranks, say=say).run(), Again):
-                store = _open_store()  # the old one holds the keys of the first attempt
-                joiners.store_port = store.port
+            while isinstance(setback := watch(ranks, say=say, files=joiners).run(), Setback):
                 # The joiners are told first, or they would take their ranks' end for a failure.
-                start = joiners.restart(again)
-                say(describe_restart(start))
-                log.said(describe_restart(start))
+                joiners.halt(setback)
                 ranks.end_for_restart()
+                store = joiners.store = _open_store()  # the old one has the first attempt's keys
+                start = joiners.restart(setback)
                 placement = replace(placement, start=start, store_port=store.port)
                 ranks = stack.enter_context(Ranks(placement, joiners.folders[-1]))
 
 
-def _list_files(request: Hosting, options: Sequence[str]) -> Bundle:
+def _list_files(request: Hosting, options: Sequence[str], more: Sequence[Path] = ()) -> Bundle:
     if request.hosts == 1:
         return Bundle(command=[])
     return make_bundle(
         request.command,
-        request.send or (),
+        [*(request.send or ()), *map(str, more)],
         request.out,
         options=options,
         files=request.send is not None,
@@ -226,11 +227,12 @@ class _Joiners:
     """Collects the joiners that are ready. Until then, each has a thread of the lobby.
 
     Attributes:
-        folders: The common folder of each start of the ranks.
+        store: torch's, for the present start of the ranks.
+        folders: The common folder of each start.
     """
 
     def __init__(
-        self, request: Hosting, lobby: Lobby, bundle: Bundle, list_files: Callable[[], Bundle]
+        self, request: Hosting, lobby: Lobby, bundle: Bundle, list_files: Callable[..., Bundle]
     ):
         self._request = request
         self._lobby = lobby
@@ -245,7 +247,10 @@ class _Joiners:
         self._started = False
         self._starts: list[Start] = []
         self._began = 0
-        self.store_port = 0
+        self._lacking: Lacking | None = None
+        self._agreed: list[Path] = []
+        self._asked: set[Path] = set()
+        self.store: Any = None
         self.folders: list[FirstHostsFolder] = []
 
     def channels(self) -> list[Channel]:
@@ -263,7 +268,7 @@ class _Joiners:
     def serve(self, sock: ssl.SSLSocket, purpose: int) -> None:
         """See `Run`."""
         if purpose == Purpose.STORE and self._started:
-            with socket.create_connection((loopback_address(), self.store_port)) as store:
+            with socket.create_connection((loopback_address(), self.store.port)) as store:
                 relay(store, sock)
         elif purpose == Purpose.FOLDER and self.folders:
             keep_alive(sock, lasting(self._request.silence))
@@ -291,7 +296,7 @@ class _Joiners:
     def _current(self) -> Bundle:
         """The files as they are now. The user may have edited some during the wait."""
         with self._listing:
-            bundle = self._list_files()
+            bundle = self._list_files(self._agreed)
             if changed := sorted({file.name for file in {*bundle.files} ^ {*self.bundle.files}}):
                 say(f"changed since the list above, and sent as it is now: {some(changed)}")
             self.bundle = bundle
@@ -426,16 +431,92 @@ class _Joiners:
         log.note(describe_start(starts[0]))
         return starts[0]
 
-    def restart(self, again: Again) -> Start:
-        """Have the joiners start their ranks again. Returns the first host's own place."""
-        fallbacks = (*self._starts[0].fallbacks, again.fallback)
+    def lacking(self, error: str, channel: Channel | None, may_guess: bool) -> list[Path]:
+        """See `Files`."""
+        assert self._lacking is not None
+        paths = self._lacking.note_error(error)
+        channels = [channel] if channel else self.channels()
+        takes_files = not all(self._places[joiner].has_script for joiner in channels)
+        if not (takes_files and has_terminal()) or self.store.check([HAS_WORK]):
+            return []
+        if may_guess and not paths:
+            paths = self._lacking.offers.missed()
+        return [place for place in self._lacking.data_sets(paths) if place not in self._asked]
+
+    def advice(self) -> str:
+        """See `Files`."""
+        return self._lacking.offers.advice() if self._lacking else ""
+
+    def halt(self, setback: Setback) -> None:
+        """Say why, and have the joiners end their ranks."""
+        if setback.lacking:
+            error = without_advice(setback.error)
+            self._tell(f"{error}. The user of {self._lobby.name} is asked to send further files")
+        elif setback.fallback is not None:
+            self._tell(setback.fallback.announcement())
+        for channel in self.channels():
+            channel.send(Halt())
+
+    def restart(self, setback: Setback) -> Start:
+        """After `halt`, bring the joiners' files up to date, and have their ranks start again.
+
+        Returns:
+            The first host's own place.
+
+        Raises:
+            EndedError: A joiner has left, or lacks files that the user doesn't send.
+        """
+        fallbacks = self._starts[0].fallbacks
+        if setback.lacking and self._offer_more(setback.lacking):
+            # The missing files may be why the script has failed before, too.
+            fallbacks = tuple(x for x in fallbacks if not x.reminder())
+        elif setback.fallback is None:
+            raise EndedError(f"{without_advice(setback.error)}. {self.advice()}")
+        else:
+            fallbacks += (setback.fallback,)
+            if setback.lacking:
+                self._tell(setback.fallback.announcement())
+        bundle = self.bundle if self.bundle.is_intact() else self._current()
+        for channel in self.channels():
+            # All that comes before its answer is about the ranks that have ended.
+            while not isinstance(message := channel.poll(), Halt):
+                time.sleep(0.01 if message is None else 0.0)
+            self._supply(channel, bundle)
         starts = [msgspec.structs.replace(start, fallbacks=fallbacks) for start in self._starts]
         self._starts = starts
         self._send_starts(self.channels(), starts)
         return starts[0]
 
+    def _offer_more(self, places: Sequence[Path]) -> bool:
+        """Ask the user, and after a yes list the files anew. Blocks."""
+        assert self._lacking is not None
+        self._asked.update(places)
+        if not self._lacking.ask(places):
+            return False
+        self._agreed += filter(os.path.lexists, places)
+        earlier = self.bundle
+        self.bundle = self._list_files(self._agreed)
+        known = set(earlier.files)
+        files = [file for file in self.bundle.files if file not in known]
+        remarks = [line for line in self.bundle.remarks if line not in earlier.remarks]
+        lines = announcement(replace(self.bundle, files=files, remarks=remarks), "each joiner also")
+        if lines:
+            say("\n".join(lines))
+        self._tell(f"{self._lobby.name} sends {total(files)}, and the script starts again")
+        options = send_options(list(map(os.path.relpath, self._agreed)))
+        say(f"to send that at once next time, give {options}")
+        return True
+
+    def _tell(self, text: str) -> None:
+        text = printable(text)
+        say(text)
+        log.said(text)
+        for channel in self.channels():
+            channel.send(Note(text=text))
+
     def _send_starts(self, channels: list[Channel], starts: list[Start]) -> None:
         offers = Offers(self.bundle, self._began, is_restarted=bool(self.folders))
+        self._lacking = Lacking(offers, self.bundle, self._began)
         self.folders.append(FirstHostsFolder(offers, starts[0].names, say))
         for channel, start in zip(channels, starts[1:], strict=True):
             channel.send(start)

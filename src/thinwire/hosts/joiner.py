@@ -27,7 +27,7 @@ from thinwire.hosts._files.sending import host_name
 from thinwire.hosts._meeting.entering import Entrance
 from thinwire.hosts._meeting.ports import open_listener, rank_ports, span
 from thinwire.hosts._meeting.staying import pair, stay
-from thinwire.hosts._messages import Ready, Start
+from thinwire.hosts._messages import Halt, Ready, Start
 from thinwire.hosts._ranks.kernels import compiling_ahead
 from thinwire.hosts._ranks.pause import Pause
 from thinwire.hosts._ranks.placement import Placement, lasting
@@ -37,7 +37,6 @@ from thinwire.hosts._ranks.watch import (
     TRUST,
     UNENCRYPTED,
     Watch,
-    describe_restart,
     describe_start,
     telling,
 )
@@ -174,11 +173,16 @@ def _run_ranks(entrance: Entrance, ready: Ready, name: str) -> None:
         threading.Thread(target=probe, daemon=True).start()
         answers = partial(_answers, invitation, address, start.host)
         watching = [channel], False, start.silence, say, answers
-        while isinstance(again := Watch(ranks, *watching).run(), Start):
-            say(describe_restart(again))
+        while isinstance(Watch(ranks, *watching).run(), Halt):
             ranks.end_for_restart()
+            channel.send(Halt())
+            # Only what is new or gone is sent, and this host's own results stay as they are.
+            if (again := entrance.enter(ready, Start, in_use=lambda _: True)) is None:
+                break
             # The first tunnel's spare connections lead to the store of the first attempt.
-            placement = replace(placement, start=again, store_port=open_tunnel())
+            placement = replace(
+                placement, start=again, command=entrance.receiver.words, store_port=open_tunnel()
+            )
             ranks = stack.enter_context(Ranks(placement, folder()))
     say(f"the run has ended well. Its results are on {start.names[0]}")
 

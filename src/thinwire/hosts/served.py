@@ -15,7 +15,7 @@ from thinwire._base.system.sockets import keep_alive
 from thinwire.errors import InputError, RendezvousError
 from thinwire.hosts._channel import PATIENCE, Channel, EndedError
 from thinwire.hosts._files.bundle import Bundle, make_bundle
-from thinwire.hosts._files.receiving import fetch
+from thinwire.hosts._files.receiving import Receiver
 from thinwire.hosts._files.sending import announcement, greet, hand_out, host_name
 from thinwire.hosts._meeting.entering import connect
 from thinwire.hosts._ranks.watch import telling
@@ -69,11 +69,18 @@ def fetch_served(invitation: Invitation, name: str | None, yes: bool, patience: 
         patience: the seconds for which a server that doesn't answer is called again.
     """
     channel, name = _connect_patiently(invitation, patience), host_name(name)
-    with contextlib.closing(channel), telling(lambda: [channel], name):
-        folder, command = fetch(channel, name, (), yes, say)
+    receiver = Receiver(name, (), yes, say)
+    with (
+        contextlib.closing(channel),
+        telling(lambda: [channel], name),
+        contextlib.closing(receiver),
+    ):
+        receiver.fetch(channel)
+    folder = receiver.folder
+    sys.path[1:1] = receiver.import_folders  # the caller runs the script in this process
     sys.path[:] = [str(folder) if entry == os.getcwd() else entry for entry in sys.path]
     os.chdir(folder)
-    return command
+    return receiver.words
 
 
 def _connect_patiently(invitation: Invitation, patience: float) -> Channel:

@@ -42,7 +42,8 @@ def listed(paths: Sequence[Path], folder: Path) -> str:
 
 def _real(access: Access) -> Iterator[Access]:
     kind, path, source, _ = access
-    if kind is Kind.READ:  # imports read thousands of files, so their links are left to the listener
+    if kind is Kind.READ:
+        # Imports read thousands of files, so their links are left to the listener.
         yield Access(kind, os.path.abspath(path))
     elif kind is Kind.DATABASE:
         for ending in ("", "-wal", "-shm", "-journal"):

@@ -1,7 +1,7 @@
 """Keeps the older files that a script overwrites, moves or removes, and puts them back.
 
-A simulation needs that (`_simulated/_originals.py`), and so does a restart (`_unedited/_created.py`).
-Each decides which files are worth a copy. The ranks and their launcher share one file of notes.
+Simulations (`_simulated/_originals.py`) and restarts (`_unedited/_created.py`) each decide which
+files are worth a copy. The ranks and their launcher share one file of notes.
 """
 
 from __future__ import annotations

@@ -11,21 +11,13 @@ import os
 import re
 import sys
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence, Set
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from thinwire._base.collecting import long_lived
 from thinwire._base.observing import tell
-from thinwire._base.printing import printable
-from thinwire._base.secrets import (
-    is_searched,
-    is_secret_argument,
-    stream_holds_secret,
-    suggests_secret,
-    text_of,
-)
-from thinwire._base.system.shell import command_line
+from thinwire._base.secrets import is_secret_argument, stream_holds_secret, suggests_secret, text_of
 from thinwire.errors import InputError
 from thinwire.hosts._files.checkpoints import holds, holds_checkpoint, is_checkpoint, is_weights
 from thinwire.hosts._files.companions import OPENED_UNSEEN, SAMPLE, with_companions
@@ -33,9 +25,9 @@ from thinwire.hosts._files.contents import described, is_settled
 from thinwire.hosts._files.imports import Imports, is_importable_from
 from thinwire.hosts._files.interfaces import trains_itself
 from thinwire.hosts._files.leftovers import ESCAPES
-from thinwire.hosts._files.listing import some
+from thinwire.hosts._files.listing import send_options, some
 from thinwire.hosts._files.mentions import named_in_code
-from thinwire.hosts._files.named import inputs_named, labels_beside
+from thinwire.hosts._files.named import inputs_named, labels_beside, named_among
 from thinwire.hosts._files.packages import packages_of
 from thinwire.hosts._files.remarks import Remarks, may_read_more, remarks_on
 from thinwire.hosts._files.selection import (
@@ -174,6 +166,7 @@ def make_bundle(
     options: Sequence[str] = (),
     files: bool = True,
     read: Sequence[Path] = (),
+    opened: Set[Path] = frozenset(),
     written: Sequence[Path] = (),
     is_early: bool = False,
     for_ranks: bool = False,
@@ -188,6 +181,7 @@ def make_bundle(
         files: False to find the packages only.
         read: the files that the running program has opened, and the folders that it has listed.
             Only those in the working folder count.
+        opened: The files that any other code has opened. They count if the program names them.
         written: What the running program has made or written. No remark names it.
         is_early: whether the program is still being watched. A file that its code only names is
             then not opened, since that would look like the program's own reading.
@@ -203,7 +197,7 @@ def make_bundle(
     try:
         collector = _Collector(files, is_early, for_ranks)
         with long_lived():  # or the collector of garbage would search all files again and again
-            return collector.collect(command, options, send, out, read, written)
+            return collector.collect(command, options, send, out, read, opened, written)
     except OSError as error:
         raise InputError(f"{error.filename} can't be read to be sent: {error.strerror}") from None
 
@@ -264,6 +258,7 @@ class _Collector:
         send: Sequence[str],
         out: Path | None,
         read: Sequence[Path],
+        opened: Set[Path],
         written: Sequence[Path],
     ) -> Bundle:
         selection = self._selection
@@ -293,6 +288,8 @@ class _Collector:
         self._add_hydras_settings()
         # The JSON files of a folder are mostly its samples' labels.
         self._follow([file for file in selection.files.values() if not file.name.endswith(".json")])
+        if opened:
+            read = [*read, *named_among(self._imports, command[len(program) :], opened)]
         if read and not self._is_early:
             self._add_read(read)
         if self._for_ranks:
@@ -830,8 +827,7 @@ class _Collector:
             return
         other_way = "give --no-send, and start each joiner with its own script and arguments"
         if not self._secret_arguments:
-            words = [word for name in names for word in ("--send", name)]
-            other_way = f"let each joiner have it by {printable(command_line(words), lines=False)}"
+            other_way = f"let each joiner have it by {send_options(names)}"
         raise InputError(
             f"there seems to be a token or password in {some(places, 12)}, which joiners would "
             "get. Take it from an environment variable such as HF_TOKEN, since variables are not "
@@ -851,8 +847,7 @@ def _unless_large(candidates: Iterable[Candidate]) -> Iterator[Candidate]:
 
 
 def _readable(candidate: Candidate) -> Candidate:
-    is_opened = is_searched(candidate.name, candidate.status.st_size)  # by `Selection.take`
-    if not is_opened and not os.access(candidate.path, os.R_OK):
+    if not os.access(candidate.path, os.R_OK):
         raise InputError(f"{candidate.path} can't be read")
     return candidate
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import hashlib
 import os
+import sys
 import time
 from pathlib import Path
 from typing import NamedTuple
@@ -49,13 +50,14 @@ def described(name: str, source: Path | bytes, status: os.stat_result | None = N
     return File(name, size, digest)
 
 
-def digest_of(path: Path | str) -> str:
-    """A file's SHA-256."""
+def digest_of(path: Path | str, size: int = sys.maxsize) -> str:
+    """The SHA-256 of a file, or of its first bytes."""
     digest = hashlib.sha256()
     # `hashlib.file_digest` would clear a large buffer for each small file.
     with open(path, "rb", buffering=0) as stream:
-        while piece := stream.read(1 << 16):
+        while piece := stream.read(min(size, 1 << 16)):
             digest.update(piece)
+            size -= len(piece)
     return digest.hexdigest()
 
 

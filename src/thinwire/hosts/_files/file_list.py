@@ -9,14 +9,13 @@ from __future__ import annotations
 
 import contextlib
 import gc
-import hashlib
 import os
 import pickle
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -26,9 +25,8 @@ from thinwire._base.printing import say
 from thinwire._base.system.signals import describe_exit
 from thinwire.errors import InputError
 from thinwire.hosts._files.bundle import Bundle, make_bundle
-from thinwire.hosts._files.contents import described, digest_of
+from thinwire.hosts._files.contents import described, digest_of, is_settled
 from thinwire.hosts._files.databases import DATABASE, LOGS
-from thinwire.hosts._files.named import named_by
 from thinwire.hosts._files.reads import Reads
 from thinwire.hosts._files.selection import Selection
 from thinwire.hosts._files.sending import announcement
@@ -41,9 +39,6 @@ _MAX_KEPT = 32 << 20
 
 _ANSWER = "bundle: "
 """Begins a line of the listing process. Python's start may print others."""
-
-_CLOCK_STEP = 2.0
-"""Seconds by which a file system may round the time of a change."""
 
 
 class FileList:
@@ -139,15 +134,14 @@ class FileList:
         if self._failure and needs_files:
             raise InputError(self._failure)
         with self._lock:
-            since = self._as_of - _CLOCK_STEP
+            since = self._as_of
             self._as_of = time.time()
             files: dict[File, Path | bytes] = {}
             for file, source in zip(self._bundle.files, self._bundle.sources, strict=True):
                 with contextlib.suppress(OSError):
                     if isinstance(source, Path):
                         status = source.stat()
-                        changed = max(status.st_mtime, status.st_ctime)
-                        if changed > since or status.st_size != file.size:
+                        if not is_settled(status, since) or status.st_size != file.size:
                             if self._has_become_secret(source):
                                 continue
                             file = File(file.name, status.st_size, digest_of(source))
@@ -209,12 +203,10 @@ class FileList:
 
     def _as_at_start(self, bundle: Bundle) -> Bundle:
         files: dict[File, Path | bytes] = {}
-        room = _MAX_KEPT
         is_new = self.reads.is_new
         originals = self.reads.databases.contents.copy()
         later_logs = {path + ending for path in originals for ending in LOGS}
-        pairs = zip(bundle.files, bundle.sources, strict=True)
-        for file, source in sorted(pairs, key=lambda pair: not pair[0].name.endswith(".py")):
+        for file, source in zip(bundle.files, bundle.sources, strict=True):
             path = self.root / file.name
             if is_new(path) or str(path) in later_logs:
                 continue
@@ -223,30 +215,25 @@ class FileList:
                     described(file.name + x, content): content for x, content in original.items()
                 }
                 continue
-            if isinstance(source, Path) and source.suffix in _EDITED and file.size <= room:
-                room -= file.size
-                source = source.read_bytes()
-                file = File(file.name, len(source), hashlib.sha256(source).hexdigest())
             files[file] = source
         folders = [name for name in bundle.folders if not is_new(self.root / name)]
-        return replace(bundle, files=[*files], sources=[*files.values()], folders=folders)
+        bundle = replace(bundle, files=[*files], sources=[*files.values()], folders=folders)
+        return _in_memory(bundle, lambda name: name.endswith(_EDITED))
 
 
-def _with_databases_kept(bundle: Bundle) -> Bundle:
-    """A script may log each step to its database, which would then change while it is sent.
-
-    The listing process reads them: in the script's own, closing such a file ends SQLite's locks.
-    """
-    files = list(bundle.files)
-    sources = list(bundle.sources)
+def _in_memory(bundle: Bundle, is_kept: Callable[[str], object]) -> Bundle:
+    """With the present bytes of the files of such names, as far as there is room. Code is first."""
+    files: dict[File, Path | bytes] = {}
     room = _MAX_KEPT
-    for index, (file, source) in enumerate(zip(files, sources, strict=True)):
-        if isinstance(source, Path) and DATABASE.fullmatch(file.name) and file.size <= room:
+    pairs = zip(bundle.files, bundle.sources, strict=True)
+    for file, source in sorted(pairs, key=lambda pair: not pair[0].name.endswith(".py")):
+        if isinstance(source, Path) and is_kept(file.name) and file.size <= room:
             room -= file.size
             with contextlib.suppress(OSError):  # a log that has just gone is left out later
-                sources[index] = source.read_bytes()
-                files[index] = described(file.name, sources[index])
-    return replace(bundle, files=files, sources=sources)
+                source = source.read_bytes()
+                file = described(file.name, source)
+        files[file] = source
+    return replace(bundle, files=[*files], sources=[*files.values()])
 
 
 def answer() -> None:
@@ -258,19 +245,19 @@ def answer() -> None:
         except EOFError:
             return
         try:
-            if unseen := {*opened} - {*read}:
-                read += named_by(command, unseen)
-            read = read or [Path(command[0])]
             bundle = make_bundle(
                 command,
                 send or (),
                 out,
                 files=send is not None,
-                read=read,
+                read=read or [Path(command[0])],
+                opened={*opened} - {*read},
                 written=written,
                 is_early=is_early,
             )
-            bundle = _with_databases_kept(bundle)
+            # A script may log each step to its database, which would change while it is sent. In
+            # the script's own process, closing such a file would end SQLite's locks.
+            bundle = _in_memory(bundle, DATABASE.fullmatch)
         except Exception as error:
             bundle = str(error) if isinstance(error, InputError) else one_line(error)
         print(f"\n{_ANSWER}{pickle.dumps(bundle).hex()}", flush=True)

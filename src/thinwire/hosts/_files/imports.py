@@ -15,6 +15,7 @@ from importlib.machinery import EXTENSION_SUFFIXES, PathFinder
 from pathlib import Path
 
 from thinwire.errors import InputError
+from thinwire.hosts._files.mentions import entries_of
 from thinwire.hosts._files.uses import Uses, combined, uses_in
 from thinwire.run._notebook import read_notebook
 
@@ -313,10 +314,7 @@ def _module_files(parts: Sequence[str], roots: Sequence[Path]) -> list[Path]:
 
 
 def _stems_in(folder: Path) -> set[str]:
-    try:
-        return {name.partition(".")[0].lower() for name in os.listdir(folder)}
-    except OSError:
-        return set()
+    return {name.partition(".")[0] for name in entries_of(folder)}
 
 
 def _compiled(folder: Path, name: str) -> list[Path]:

@@ -8,6 +8,7 @@ import textwrap
 from collections.abc import Sequence
 
 from thinwire._base.printing import printable
+from thinwire._base.system.shell import command_line
 from thinwire.hosts._messages import File
 from thinwire.units import format_size
 
@@ -87,6 +88,12 @@ def _row(group: Sequence[File], names: list[str]) -> tuple[str, str]:
 
 def _ending(name: str) -> str:
     return posixpath.splitext(name)[1]
+
+
+def send_options(names: Sequence[str]) -> str:
+    """The options that would send these paths, as they are to be typed."""
+    words = [word for name in names for word in ("--send", name)]
+    return printable(command_line(words), lines=False)
 
 
 def some(names: Sequence[str], limit: int = 5) -> str:

@@ -20,7 +20,6 @@ from thinwire.hosts._files.mentions import named_in_code
 from thinwire.hosts._files.selection import Selection, is_output_folder
 from thinwire.hosts._files.uses import Uses
 from thinwire.run._notebook import SUFFIX, read_notebook
-from thinwire.run.program import Program
 
 _Text = tuple[str, Path]
 
@@ -33,7 +32,7 @@ _MAX_STEMS = 1000
 _SAVED_DATA_SET = ("dataset_dict.json", "state.json")
 
 
-def named_by(command: Sequence[str], files: Set[Path]) -> list[Path]:
+def named_among(imports: Imports, arguments: Sequence[str], files: Set[Path]) -> list[Path]:
     """Those of some files that strings and patterns in the code name, alone or joined."""
     names = {"", ".", "..", *(part.lower() for file in files for part in file.parts)}
 
@@ -41,7 +40,16 @@ def named_by(command: Sequence[str], files: Set[Path]) -> list[Path]:
         last = re.split(r"[/\\]", text)[-1].lower()
         return last in names or "*" in last or "?" in last
 
-    texts = [(text, file) for own in _texts(command) for text, file in own if may_lead_there(text)]
+    texts = [*imports.texts, *_folders_among(arguments)]
+    values = [word.rpartition("=")[2] for word in arguments]
+    stems = [x for x in (*values, *(text for text, _ in texts)) if re.fullmatch(r"[\w-]{1,60}", x)]
+    patterns = {pattern: file for file in imports.files for pattern in _patterns(file)}
+    for pattern, file in patterns.items():
+        if pattern.startswith("*."):  # it would match every file of its type
+            texts += [(stem + pattern[1:], file) for stem in stems[:_MAX_STEMS]]
+        else:
+            texts.append((pattern, file))
+    texts = [(text, file) for text, file in texts if may_lead_there(text)]
     return [path for path in _inside(texts, Selection(Path.cwd(), is_brief=True)) if path in files]
 
 
@@ -136,29 +144,6 @@ def _folders_among(arguments: Sequence[str]) -> list[_Text]:
     """An argument may give the folder, and the code the file's name."""
     values = [word.rpartition("=")[2] for word in arguments]
     return [(value, Path.cwd() / "arguments") for value in values if os.path.isdir(value)]
-
-
-def _texts(command: Sequence[str]) -> tuple[list[_Text], list[_Text]]:
-    """The strings as they are written, and the names that the code may make of them."""
-    root = Path.cwd()
-    imports = Imports()
-    program = Program.of(command)
-    if program.is_module:
-        imports.read_module(program.target, [root])
-    for word in command:
-        if word.endswith((".py", ".ipynb")) and os.path.isfile(script := root / word):
-            imports.read(script, [script.parent, root])
-    texts = [*imports.texts, *_folders_among(program.arguments)]
-    values = [word.rpartition("=")[2] for word in program.arguments]
-    stems = [x for x in (*values, *(text for text, _ in texts)) if re.fullmatch(r"[\w-]{1,60}", x)]
-    patterns = {pattern: file for file in imports.files for pattern in _patterns(file)}
-    guessed: list[_Text] = []
-    for pattern, file in patterns.items():
-        if pattern.startswith("*."):  # it would match every file of its type
-            guessed += [(stem + pattern[1:], file) for stem in stems[:_MAX_STEMS]]
-        else:
-            guessed.append((pattern, file))
-    return texts, guessed
 
 
 def _patterns(file: Path) -> Iterator[str]:

@@ -15,12 +15,10 @@ from collections import Counter
 from pathlib import Path
 
 from thinwire._base.observing import explain
-from thinwire._base.printing import printable
 from thinwire._base.secrets import KEY_FOLDERS
-from thinwire._base.system.shell import command_line
 from thinwire.hosts._files.bundle import Bundle
 from thinwire.hosts._files.checkpoints import holds, holds_checkpoint, is_weights
-from thinwire.hosts._files.listing import some
+from thinwire.hosts._files.listing import send_options, some
 from thinwire.hosts._files.remarks import place_to_send
 from thinwire.hosts._files.selection import Selection, is_output_folder
 from thinwire.run._unedited._requests import CHECKPOINT_NAME, OF_ONE_HOST, WEIGHTS, Use
@@ -206,6 +204,10 @@ class Offers:
             explain(f"a joiner's script has looked for {some([selection.shown(path)])}, in vain")
             self._missed[place_to_send(path, selection)] = None
 
+    def missed(self) -> list[Path]:
+        """What `--send` would have to get for the paths that joiners have looked for in vain."""
+        return list(self._missed)
+
     def _is_fresh(self, folder: Path) -> bool:
         """Whether it is empty, or was filled during this run."""
         return all(path.lstat().st_ctime_ns >= self._began for path in folder.iterdir())
@@ -222,7 +224,7 @@ class Offers:
 
     def _advice_on_unsent(self) -> str:
         # What a script has been seen to miss comes first.
-        missed = map(self.selection.shown, list(self._missed))
+        missed = map(self.selection.shown, self.missed())
         names = list(dict.fromkeys([*missed, *self._bundle.unsent]))
         if not names:
             return ""
@@ -232,11 +234,8 @@ class Offers:
                 f"With --no-send, joiners don't get {listed}. If the script needs that, copy it to "
                 "each joiner, or give --send in place of --no-send"
             )
-        words = [word for name in names[:_MAX_NAMES] for word in ("--send", name)]
-        return (
-            f"Joiners didn't get {listed}. If the script needs that, start the run with "
-            f"{printable(command_line(words), lines=False)}"
-        )
+        remedy = f"If the script needs that, start the run with {send_options(names[:_MAX_NAMES])}"
+        return f"Joiners didn't get {listed}. {remedy}"
 
 
 def _form(path: Path) -> str:

@@ -29,7 +29,7 @@ from thinwire.errors import InputError
 from thinwire.hosts._channel import Channel, EndedError, transferring
 from thinwire.hosts._files.contents import digest_of
 from thinwire.hosts._files.leftovers import ESCAPES
-from thinwire.hosts._files.listing import headed, listing, some, total
+from thinwire.hosts._files.listing import headed, listing, send_options, some, total
 from thinwire.hosts._files.packages import compare_packages
 from thinwire.hosts._files.selection import MAX_BYTES, MAX_FILES
 from thinwire.hosts._files.sending import SMALL, host_name
@@ -55,37 +55,14 @@ class ChangedError(InputError):
     """A file has changed on the first host while it was sent."""
 
 
-def fetch(
-    channel: Channel, name: str, script: Sequence[str], yes: bool, say: Say
-) -> tuple[Path, list[str]]:
-    """Get what the first host offers, if the user agrees. Blocks.
+class Receiver:
+    """Takes the offers of one run, over any number of connections.
 
     Args:
-        channel: to the first host.
-        name: this host's name.
-        script: the user's own program and arguments. With one, nothing is fetched.
-        yes: whether the user has agreed beforehand.
-        say: prints a line.
-
-    Returns:
-        The folder to run in, and the words after `thinwire run`: options, program and arguments.
-
-    Raises:
-        InputError: a package is missing, a name is unsafe, a file can't be written, or the user
-            declines.
-        EndedError: the first host refuses, or is gone.
-    """
-    with contextlib.closing(Receiver(name, script, yes, say)) as receiver:
-        channel.send(receiver.hello)
-        if not isinstance(offer := channel.await_turn(say), Offer):
-            raise EndedError(f"{channel.peer} sent {type(offer).__name__} out of turn")
-        receiver.take(channel, offer)
-        sys.path[1:1] = receiver.import_folders  # the caller runs the script in this process
-        return receiver.folder, receiver.words
-
-
-class Receiver:
-    """Takes the offers of one run, over any number of connections. See `fetch` for the arguments.
+        name: This host's.
+        script: The user's own program and arguments. With one, nothing is fetched.
+        yes: Whether the user has agreed beforehand.
+        say: Prints a line.
 
     Attributes:
         hello: How this joiner introduces itself.
@@ -138,14 +115,27 @@ class Receiver:
                 * may_be_resumed
             )
 
+    def fetch(self, channel: Channel) -> None:
+        """Greet the first host, and take its only offer. Blocks."""
+        channel.send(self.hello)
+        if not isinstance(offer := channel.await_turn(self._say), Offer):
+            raise EndedError(f"{channel.peer} sent {type(offer).__name__} out of turn")
+        self.take(channel, offer)
+
     def take(self, channel: Channel, offer: Offer, in_use: bool = False) -> None:
         """Get the files that are lacking. A training's first offer needs consent. Blocks.
 
         With `in_use`, a script runs with the last offer's files, which are left as they are.
+
+        Raises:
+            InputError: A package is missing, a name is unsafe, a file can't be written, or the user
+                declines.
         """
         if offer.training != self._training:
             self._begin_training(offer.training)
         earlier = set(self.offer.files if self.offer else ())
+        if in_use and offer.for_ranks:  # another host's rank may have removed one before a restart
+            earlier = {file for file in earlier if os.path.lexists(self.folder / file.name)}
         name = self.hello.name
         first = channel.peer = host_name(offer.host)
         warning = compare_packages(
@@ -228,8 +218,7 @@ class Receiver:
         )
         # A hidden file is never sent.
         if sendable := [name for name in names if _is_safe(name)]:
-            words = [word for name in sendable[:_MAX_WITHHELD] for word in ("--send", name)]
-            advice += f". Or start {first}'s run with {printable(command_line(words), lines=False)}"
+            advice += f". Or start {first}'s run with {send_options(sendable[:_MAX_WITHHELD])}"
         return advice
 
     def _agree(self, offer: Offer, first: str) -> _Folder:

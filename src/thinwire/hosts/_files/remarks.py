@@ -5,7 +5,7 @@ from __future__ import annotations
 import glob
 import itertools
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -18,13 +18,18 @@ from thinwire.hosts._files.selection import (
     is_output_folder,
     is_written_by_training,
 )
-from thinwire.hosts._files.tables import Tables
+from thinwire.hosts._files.tables import Tables, subfolders
 
 _MAX_NAMES = 12
 
 _MAX_SINGLE = 3
 """More files in one place are named by their folder."""
 
+_LARGE_BYTES = 5 * 10**6
+_LARGE_FILES = 200
+"""From either on, a folder may be a data set that a library finds by itself."""
+
+_LARGE = "a large folder that nothing names"
 _IN_SETTING = "a setting may mean it"
 _BESIDE_CODE = "apart from its code"
 _FIXED_PATH = "outside the working folder; a joiner that reads it needs its own copy"
@@ -75,6 +80,8 @@ def remarks_on(
                 why = why if would_be_found else _FIXED_PATH
                 by_reason.setdefault(why, []).append(path)
                 known.add(str(path))
+    if selection.leaves_checkpoints:  # under `share`, the script has shown what it reads
+        by_reason[_LARGE] = list(_large_folders(selection.root, selection, known))
     if OUTPUT in by_reason:
         by_reason[OUTPUT] = _summed_up(by_reason[OUTPUT], selection.root)
     if LINK in by_reason:
@@ -88,7 +95,7 @@ def remarks_on(
             helps = reason != _FIXED_PATH and selection.send_adds(path)
             remedy = "; --send adds it" if helps else ""
             lines.setdefault(reason + remedy, []).append(selection.shown(path))
-            if helps and "output" not in reason:
+            if helps and "output" not in reason and reason != _LARGE:
                 unsent.append(selection.shown(path))
     texts = [f"not sent ({reason}): {some(names, _MAX_NAMES)}" for reason, names in lines.items()]
     return Remarks(texts, unsent, list(map(selection.shown, by_reason.get(_FIXED_PATH, []))))
@@ -139,13 +146,31 @@ def _summed_up(paths: Sequence[Path], root: Path) -> list[Path]:
     return summed
 
 
+def _large_folders(folder: Path, selection: Selection, known: set[str]) -> Iterator[Path]:
+    """Its subfolders with much that no line has named, or theirs if a part has been."""
+    for path in map(Path, subfolders(folder)):
+        if str(path) in known or is_output_folder(path) or is_checkpoint(path):
+            continue
+        if selection.why_not(path) not in ("", LINK) or not _is_large(path, known):
+            continue
+        is_begun = any(name.startswith(f"{path}{os.sep}") for name in known)
+        yield from (is_begun and list(_large_folders(path, selection, known))) or [path]
+
+
+def _is_large(folder: Path, known: set[str]) -> bool:
+    data = (file for file in _unnamed_files(folder, known) if not file.endswith(".py"))
+    files = list(itertools.islice(filter(os.path.isfile, data), _LARGE_FILES))
+    return len(files) == _LARGE_FILES or sum(map(os.path.getsize, files)) >= _LARGE_BYTES
+
+
 def _may_be_missed(path: Path, known: set[str]) -> bool:
     """Whether it is or holds a file that no line has named, and is no training's output."""
-    if is_written_by_training(path):
-        return False
-    for parent, folders, names in os.walk(path):
+    return path.is_file() or (not is_written_by_training(path) and any(_unnamed_files(path, known)))
+
+
+def _unnamed_files(folder: Path, known: set[str]) -> Iterator[str]:
+    for parent, folders, names in os.walk(folder):
         visible = (name for name in folders if not name.startswith((".", "__")))
         folders[:] = [name for name in visible if f"{parent}{os.sep}{name}" not in known]
-        if any(name[0] != "." and f"{parent}{os.sep}{name}" not in known for name in names):
-            return True
-    return path.is_file()
+        files = (f"{parent}{os.sep}{name}" for name in names if name[0] != ".")
+        yield from (file for file in files if file not in known)

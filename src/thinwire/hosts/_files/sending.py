@@ -155,7 +155,7 @@ def _send_file(channel: Channel, file: File, source: Path | bytes, offset: int) 
     # Such a file's changes stay here, since nobody has searched them for a secret.
     is_guarded = is_searched(source, file.size)
     with contextlib.suppress(OSError), source.open("rb") as stream:
-        is_as_listed = not is_guarded or digest_of(source) == file.digest
+        is_as_listed = not is_guarded or digest_of(source, file.size) == file.digest
         stream.seek(file.size - left)
         while is_as_listed and (piece := stream.read(min(left, PIECE))):
             if is_guarded and signature(source) != checked:

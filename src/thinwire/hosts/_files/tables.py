@@ -49,7 +49,7 @@ class Tables:
         self._doubtful: dict[str, None] = {}
         self._root = selection.root
         self._entries = functools.cache(entries_of)
-        self._subfolders = functools.cache(_subfolders)
+        self._subfolders = functools.cache(subfolders)
         self._named: dict[Path, list[Path]] = {}
         self._room = _MAX_READ_IN_VAIN
 
@@ -172,6 +172,7 @@ def _json_strings(line: str) -> Iterator[str]:
             yield string
 
 
-def _subfolders(folder: str) -> list[str]:
+def subfolders(folder: Path | str) -> list[str]:
+    """The visible ones."""
     _, names, _ = next(os.walk(folder), ("", [], []))
     return [os.path.join(folder, name) for name in sorted(names) if not name.startswith(".")]

@@ -84,7 +84,7 @@ def reconnect(
 
 
 class Entrance:
-    """Connects at once, by the fastest route. See `fetch` and `reconnect` for the arguments.
+    """Connects at once, by the fastest route. `Receiver` and `reconnect` have the arguments.
 
     Attributes:
         invitation: With the fastest address first.

@@ -32,7 +32,11 @@ from thinwire.wire._address import host_id
 
 RANK = (sys.executable, "-m", "thinwire", "run")
 
-_OF_RANKS = re.compile(r"failed: .*\b(ranks?|processes)\b", re.I | re.S)
+OF_RANKS = re.compile(r"failed: .*\b(ranks?|processes)\b", re.I | re.S)
+"""The first host lacks no file, but its error may be that the ranks differ."""
+
+_LONG_TRAINING = 300.0
+"""Seconds after which a training has work to lose, even if no optimizer has shown that."""
 
 _SAVING = 600.0
 """Seconds that rank 0 gets to save its weights, when its script can't or doesn't."""
@@ -233,6 +237,12 @@ class Ranks:
         return bool(code) and not _is_scripts_own(code) and not self._errors[0].exists()
 
     @property
+    def has_trained_long(self) -> bool:
+        """Whether the training has begun minutes ago."""
+        began = self.mailbox.started.time()
+        return began is not None and time.time() - began > _LONG_TRAINING
+
+    @property
     def names(self) -> list[str]:
         """Those of all hosts, the first host's first."""
         return self._placement.start.names
@@ -291,8 +301,7 @@ class Ranks:
         """Add which files joiners lack."""
         if failure is None or failure.needs_lost_rank or not (advice := self.mailbox.advice.read()):
             return failure
-        # The first host lacks no file, but its error may be that the ranks differ.
-        if self._placement.start.host == 0 and not _OF_RANKS.search(failure.message):
+        if self._placement.start.host == 0 and not OF_RANKS.search(failure.message):
             return failure
         return failure._replace(message=f"{failure.message.rstrip('. ')}. {advice}")
 

@@ -7,7 +7,9 @@ import os
 import signal
 import time
 from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 from types import FrameType
+from typing import NamedTuple, Protocol
 
 from thinwire._base import log
 from thinwire._base.interrupts import handling
@@ -16,10 +18,11 @@ from thinwire._base.system.signals import unignored_endings
 from thinwire.errors import ThinwireError
 from thinwire.hosts._channel import Channel, EndedError, LeftError, LostError, SilentError
 from thinwire.hosts._files.listing import counted
-from thinwire.hosts._messages import Again, Alive, Done, Note, Start, Weights
+from thinwire.hosts._messages import Advice, Again, Alive, Done, Failed, Halt, Note, Start, Weights
 from thinwire.hosts._ranks.pause import Pause
-from thinwire.hosts._ranks.ranks import Ranks, TerminatedError, signal_behind
-from thinwire.run._unedited._mailbox import TIME_TO_SAVE
+from thinwire.hosts._ranks.ranks import OF_RANKS, Ranks, TerminatedError, signal_behind
+from thinwire.run._unedited._fallback import Fallback
+from thinwire.run._unedited._mailbox import MAX_ERROR, TIME_TO_SAVE
 
 NOTICE = 10.0
 """Seconds of silence after which the user is told."""
@@ -37,6 +40,9 @@ _SIGN_EVERY = 1.0
 _QUIET_WAIT = 3.0
 """Seconds for which a joiner waits for the first host's last note without saying so."""
 
+_CONSULTING = 5.0
+"""Seconds for which a failed joiner waits to hear whether it lacks a file."""
+
 TOGETHER_AGAIN = (
     "To train on all machines again, stop the run on {first}, start it again so that the script "
     "resumes from its checkpoint, and join with the new invitation"
@@ -51,9 +57,33 @@ def describe_start(start: Start) -> str:
     )
 
 
-def describe_restart(start: Start) -> str:
-    """The line that says why the ranks start again."""
-    return printable(start.fallbacks[-1].announcement())
+class Setback(NamedTuple):
+    """Why the first host ends all ranks before the run is over.
+
+    Attributes:
+        error: That of the rank.
+        fallback: The restart that it asks for. Without one, only further files can help.
+        lacking: What the user is to be asked to send.
+    """
+
+    error: str
+    fallback: Fallback | None
+    lacking: Sequence[Path] = ()
+
+
+class Files(Protocol):
+    """What the first host knows of the files that its joiners lack."""
+
+    def lacking(self, error: str, channel: Channel | None, may_guess: bool) -> list[Path]:
+        """What to ask the user about after the error of this joiner, or of all ranks.
+
+        Without `may_guess`, only the paths in the error count.
+        """
+        ...
+
+    def advice(self) -> str:
+        """The sentences for an error."""
+        ...
 
 
 @contextlib.contextmanager
@@ -100,6 +130,7 @@ class Watch:
         silence: the seconds of silence after which a host is lost.
         say: prints a line.
         first_answers: on a joiner, calls the first host anew, and returns whether it is there.
+        files: Given on the first host.
     """
 
     def __init__(
@@ -110,6 +141,7 @@ class Watch:
         silence: float,
         say: Callable[[str], None],
         first_answers: Callable[[], bool] = lambda: False,
+        files: Files | None = None,
     ):
         self._ranks, self._channels, self._is_first = ranks, list(channels), is_first
         self._mailbox = ranks.mailbox
@@ -117,7 +149,9 @@ class Watch:
         self._silence, self._say = silence, say
         self._running = list(channels)
         self._own_failure: EndedError | None = None
-        self._restart: Again | Start | None = None
+        self._restart: Setback | Halt | None = None
+        self._files = files
+        self._ending: set[Channel] = set()
         self._has_asked = False
         self._silent: dict[Channel, float] = {}
         self._first_answers = first_answers
@@ -126,12 +160,12 @@ class Watch:
         effect = "the run is paused" + " on all machines" * bool(channels)
         self._pause = Pause(ranks.own_name, lambda: self._channels, is_first, effect)
 
-    def run(self) -> Again | Start | None:
+    def run(self) -> Setback | Halt | None:
         """Watch until the ranks of all hosts have ended well, or must start again.
 
         Returns:
-            None after a good end. For a restart, the first host gets the reason, and a joiner its
-            new place.
+            None after a good end. For a restart, the first host gets the reason, and a joiner the
+            first host's word.
 
         Raises:
             EndedError: the run has ended in any other way.
@@ -238,6 +272,7 @@ class Watch:
         self._running.remove(channel)
         self._channels.remove(channel)
         self._silent.pop(channel, None)
+        self._ending.discard(channel)
         advice = TOGETHER_AGAIN.format(first=self._ranks.names[0])
         channel.end(f"the run has gone on without this machine, because {reason}. {advice}")
         self._tell_joiners(f"the run goes on without {channel.peer}, because {reason}")
@@ -280,21 +315,64 @@ class Watch:
             self._send_all(Done())
 
     def _check_ranks(self) -> None:
-        if self._restart is not None or self._has_asked or not (failure := self._ranks.failure()):
+        # A joiner that is about to give its error has probably caused this host's.
+        is_decided = self._restart is not None or self._has_asked or self._ending
+        if is_decided or not (failure := self._ranks.failure()):
             return
         reason = (self._ranks.first_failure() or failure).message
         fallback = self._mailbox.wanted_restart(reason.replace(" failed: ", ": ", 1))
         if fallback is not None and self._may_restart:
-            again = Again(fallback=fallback, num_earlier=len(self._mailbox.fallbacks))
             if self._is_first:
-                self._restart = again
+                self._restart = Setback(reason, fallback)
             else:
-                self._channels[0].send(again)
+                self._channels[0].send(Again(fallback=fallback))
                 self._has_asked = True
+            return
+        if not (self._is_first or failure.needs_lost_rank):
+            self._consult_first_host(reason)
+            failure = self._ranks.failure() or failure
+        elif OF_RANKS.search(reason) and (lacking := self._lacking("", None, may_guess=True)):
+            self._restart = Setback(reason, None, lacking)
+        if self._restart is not None:
             return
         error = self._own_failure = EndedError(failure.message, failure.needs_lost_rank)
         error.exit_code = failure.exit_code
         raise error
+
+    def _consult_first_host(self, error: str) -> None:
+        """Wait a moment for its advice, or for its word that the ranks may start again."""
+        channel = self._channels[0]
+        may_restart = not self._mailbox.no_restart.exists()
+        until = time.monotonic() + _CONSULTING
+        with contextlib.suppress(EndedError):  # this host's own error says more
+            channel.send_log(log.follow())
+            channel.send(Failed(error=error[: 2 * MAX_ERROR], may_restart=may_restart))
+            while time.monotonic() < until:
+                match channel.poll():
+                    case Advice(text=text):
+                        self._mailbox.advice.write(text)
+                        return
+                    case Halt() as halt:
+                        self._restart = halt
+                        return
+                    case Note(text=text):
+                        self._say(text)
+                    case None:
+                        time.sleep(0.01)
+
+    def _on_failed(self, channel: Channel, failed: Failed) -> None:
+        # A question stops the training, so a guess isn't enough if that could go on.
+        lacking = self._lacking(failed.error, channel, may_guess=not self._ranks.can_go_on)
+        if lacking and failed.may_restart:
+            self._restart = Setback(printable(failed.error), None, lacking)
+        elif self._files is not None:
+            channel.send(Advice(text=self._files.advice()))
+            self._ending.add(channel)
+
+    def _lacking(self, error: str, channel: Channel | None, may_guess: bool) -> list[Path]:
+        lacking = self._files.lacking(error, channel, may_guess) if self._files else []
+        is_possible = self._may_restart and not (self._ending or self._mailbox.no_restart.exists())
+        return lacking if is_possible and not self._ranks.has_trained_long else []
 
     def _check_stalls(self) -> None:
         """Name a host whose script keeps the others waiting. It may only be slow, as in each
@@ -345,15 +423,17 @@ class Watch:
                 self._are_weights_lost = message.are_lost
                 if not message.are_lost:
                     self._ranks.at_end = self._await_where_saved
-            elif isinstance(message, Start) and not self._is_first:
+            elif isinstance(message, Halt) and not self._is_first:
                 self._restart = message
                 return
-            elif isinstance(message, Again) and self._is_first:
-                if message.num_earlier != len(self._mailbox.fallbacks):
-                    continue  # it has crossed the answer to another host's request
+            elif isinstance(message, Again) and self._is_first and self._restart is None:
+                reason = printable(message.fallback.reason)
                 if not self._may_restart or self._mailbox.no_restart.exists():
-                    raise EndedError(printable(message.fallback.reason))
-                self._restart = self._restart or message
+                    raise EndedError(reason)
+                lacking = self._lacking(message.fallback.reason, channel, may_guess=False)
+                self._restart = Setback(reason, message.fallback, lacking)
+            elif isinstance(message, Failed) and self._is_first and self._restart is None:
+                self._on_failed(channel, message)
             elif isinstance(message, Done) and channel in self._running:
                 self._running.remove(channel)
                 return

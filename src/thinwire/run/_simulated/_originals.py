@@ -27,7 +27,6 @@ _LARGEST_GUESS = 1 << 30
 """Bytes up to which a file is copied although it may only be read, as by `numpy.memmap`."""
 
 
-
 class Originals:
     """The launcher's side, in a `with` around all runs of a script.
 

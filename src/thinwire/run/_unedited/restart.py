@@ -38,7 +38,7 @@ _WATCHED_UPDATES = 500
 _HEAD_START = 2.0
 """Seconds for which a rank holds back an error that only follows from another rank's."""
 
-_HAS_WORK = "thinwire/has-work"
+HAS_WORK = "thinwire/has-work"
 """Exists in the store once any rank has work to lose. Mostly only rank 0 saves."""
 
 
@@ -127,7 +127,7 @@ class Restart:
         """From now on a restart would repeat more than first steps."""
         if not self._has_work and self.store is not None:
             with contextlib.suppress(RuntimeError):  # the first host is lost, so nothing restarts
-                self.store.set(_HAS_WORK, "")
+                self.store.set(HAS_WORK, "")
         self._has_work = True
 
     @property
@@ -141,7 +141,7 @@ class Restart:
         if self._has_work or self._is_late:
             return True
         try:
-            return self.store is not None and self.store.check([_HAS_WORK])
+            return self.store is not None and self.store.check([HAS_WORK])
         except RuntimeError:  # the first host is lost
             return True
 
