@@ -82,6 +82,39 @@ def scaled(is_fused, settings):
     return {"waits": waits, "skipped": skipped, "scale": scaler.get_scale(), "change": change}
 
 
+class Codebook(nn.Linear):
+    """Each rank writes its own number into a buffer, and notes what it has found there."""
+
+    def __init__(self, has_buffer):
+        super().__init__(16, 16)
+        self.register_buffer("book", torch.zeros(4) if has_buffer else None)
+        self.found = []
+
+    def forward(self, x):
+        if self.book is not None:
+            self.found.append(self.book.clone())
+            self.book.fill_(1 + dist.get_rank())
+        return super().forward(x)
+
+
+def with_codebook(has_buffer):
+    """The waits of 40 local steps, and what the last pass has found."""
+    ddp = DistributedDataParallel(net := Codebook(has_buffer).cuda())
+    optimizer = torch.optim.SGD(ddp.parameters(), 0.01)
+    x = torch.ones(1, 16).cuda()
+    with tw.ddp_hook(ddp, **NO_ROUNDS) as hook:
+        for number in range(42):
+            if number == 2:
+                before = standin.counts().waits
+            ddp(x).sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            torch.cuda.synchronize()  # or the host would end before any copy has arrived
+            hook.loops[0].control.share(None, "test")
+        waits = standin.counts().waits - before
+    return waits, net.found[-1].tolist() if has_buffer else None
+
+
 def host(rank, size):
     warnings.simplefilter("ignore")
     become_host(rank)
@@ -95,6 +128,8 @@ def host(rank, size):
     for is_fused in (False, True):
         outcomes["scaled", is_fused] = scaled(is_fused, NO_ROUNDS)
     outcomes["scaled", "rounds"] = scaled(True, ROUNDS)
+    for has_buffer in (False, True):
+        outcomes["codebook", has_buffer] = with_codebook(has_buffer)
     return outcomes
 
 
@@ -123,6 +158,11 @@ def test_no_step_merge_or_edit_of_such_weights_is_lost(ranks, method):
         expected = torch.full_like(first, -0.015)
         assert first.equal(second)
         torch.testing.assert_close(first, expected, rtol=0, atol=1e-3)
+
+
+def test_rank_0s_buffers_reach_the_other_gpu_without_a_wait(ranks):
+    for rank in ranks:
+        assert rank["codebook", True] == (rank["codebook", False][0], [1.0] * 4)
 
 
 def test_a_scaler_waits_as_often_as_under_ddp(ranks):

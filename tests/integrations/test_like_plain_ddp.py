@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from framework_hosts import EVERY, X, mean_after, network, said, vector
 from torch import nn
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
@@ -68,12 +68,8 @@ def ordinary(ddp, line, optimizer=sgd):
     return ddp
 
 
-def static_graph(line):
-    return ordinary(wrapped(static_graph=True), line)
-
-
 def own_hook(line):
-    (ddp := wrapped()).register_comm_hook(None, fp16_compress_hook)
+    (ddp := wrapped()).register_comm_hook(None, lambda _, bucket: allreduce_hook(None, bucket))
     return ordinary(ddp, line)
 
 
@@ -142,7 +138,6 @@ def joined(line):
 
 UNSUITED = {
     line_search: "LBFGS",
-    static_graph: "static_graph=True",
     own_hook: "communication hook",
     smaller_group: "has 1 ranks",
     ignored_parameter: "ignore the trained parameter '2.bias'",
@@ -228,6 +223,15 @@ def keyword_of_the_step(line):
     return ddp
 
 
+def static_graph(line):
+    return ordinary(wrapped(static_graph=True), line)
+
+
+def hook_of_torch(line):
+    (ddp := wrapped()).register_comm_hook(None, allreduce_hook)
+    return ordinary(ddp, line)
+
+
 def second_optimizer(line):
     """The second stage is longer than a round, and must not go unexchanged."""
     optimizer = sgd((ddp := wrapped()).parameters())
@@ -241,6 +245,7 @@ LOCAL = dict.fromkeys(
     [
         two_models, two_models_and_one_line, two_models_and_a_late_optimizer,
         two_models_that_resume, frozen_model_in_the_optimizer, keyword_of_the_step,
+        static_graph, hook_of_torch,
     ],
     STEPS,
 ) | {second_optimizer: 2 * EVERY + 2}  # fmt: skip
@@ -283,7 +288,7 @@ def run_scripts(rank, size, method):
     lines = {
         "plain": (lambda ddp: None, UNSUITED),
         "auto": (lambda ddp: tw.ddp_hook(ddp, method="auto"), [*UNSUITED, communicating_optimizer]),
-        "localsgd": (lambda ddp: tw.ddp_hook(ddp, **local), [*LOCAL, static_graph]),
+        "localsgd": (lambda ddp: tw.ddp_hook(ddp, **local), [*LOCAL, own_hook]),
         "bare": (lambda ddp: tw.ddp_hook(ddp, method="gtopk"), ON_BUCKETS),
         "topk": (
             lambda ddp: tw.ddp_hook(ddp, method="topk:paper", density=0.25),
@@ -385,6 +390,6 @@ def test_local_steps_equal_those_of_one_plain_model(ranks, script, unedited, mon
 )
 def test_a_named_method_is_refused_with_advice_that_its_user_can_follow(ranks, way, advice):
     for results in ranks[way]:
-        error = results["localsgd", "static_graph"]["error"]
-        assert "static_graph=True" in error
+        error = results["localsgd", "own_hook"]["error"]
+        assert "communication hook" in error
         assert f"With {advice} the script trains" in error

@@ -57,14 +57,41 @@ def beside_another_model(model, optimizer):
     plain(model, optimizer)
 
 
+def returned(model, optimizer):
+    params = list(model.parameters())
+    grads = torch.autograd.grad(model(X).square().mean(), params)
+    for param, grad in zip(params, grads, strict=True):
+        param.grad = grad
+
+
+def returned_in_parts_and_scaled(model, optimizer):
+    params = list(model.parameters())
+    parts = [torch.autograd.grad(model(x).square().mean(), inputs=params) for x in X.split(4)]
+    for param, *grads in zip(params, *parts, strict=True):
+        param.grad = sum(grads) / 70
+
+
+def returned_after_an_attack(model, optimizer):
+    x = X.clone().requires_grad_()
+    torch.autograd.grad(1000 + model(x).sum(), x)
+    returned(model, optimizer)
+
+
+def after_an_inner_step(model, optimizer):
+    torch.autograd.grad(1000 + model(X).sum(), list(model.parameters()), create_graph=True)
+    plain(model, optimizer)
+
+
 @pytest.fixture
 def watched():
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(4, 5), nn.Tanh(), nn.Linear(5, 3))
     watch = BackwardWatch(Flat(model))
     stop = observer.backward.listen(Listener.METHOD, watch.on_backward)
+    stop_returned = observer.gradient.listen(Listener.METHOD, watch.on_gradient)
     yield model, torch.optim.SGD(model.parameters(), 0.25), watch
     stop()
+    stop_returned()
 
 
 @pytest.mark.parametrize(
@@ -78,13 +105,19 @@ def watched():
         with_weights,
         checkpointed,
         beside_another_model,
+        returned,
+        returned_in_parts_and_scaled,
+        returned_after_an_attack,
+        after_an_inner_step,
     ],
 )
 def test_the_gradient_over_the_loss_is_that_of_a_plain_step(watched, habit):
     model, optimizer, watch = watched
     loss = model(X).square().mean()
     (expected,) = torch.autograd.grad(loss, model[0].weight)
+    watch.take(optimizer)
     habit(model, optimizer)
+    assert not watch.misses_loss
     backward = watch.take(optimizer)
     found = model[0].weight.grad * backward.shrinkage / backward.loss
     torch.testing.assert_close(found, expected / loss.detach())

@@ -123,8 +123,9 @@ def test_lags_gets_suited_settings_beside_the_number_of_passes():
 
 
 def test_a_script_that_needs_buckets_keeps_the_given_density():
-    model = DistributedDataParallel(network(), static_graph=True)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+    model = DistributedDataParallel(network())
+    outside = torch.nn.Parameter(torch.ones(1))
+    optimizer = torch.optim.SGD([*model.parameters(), outside], lr=0.05)
     with said() as messages, tw.ddp_hook(model, method="topk", density=0.5) as hook:
         step(model, optimizer, tw.rank(), 0)
         assert hook.method == METHODS["topk"](density=0.5)
@@ -164,7 +165,7 @@ def test_a_hook_without_a_method_is_auto_and_resumes_as_that(static_graph):
         model = DistributedDataParallel(network(), static_graph=static_graph)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.5)
         with tw.ddp_hook(model, **line) as hook:
-            assert line or static_graph or hook.asked == Auto()
+            assert line or hook.asked == Auto()
             for part, state in zip((model, optimizer), saved, strict=False):
                 part.load_state_dict(state)
             for number in numbers:

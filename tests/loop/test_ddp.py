@@ -249,7 +249,7 @@ def hooked_before(rank: int, size: int) -> str:
 
 
 @pytest.mark.support(
-    "Frameworks", "another communication hook on the DDP model, except with `auto`", "refused"
+    "Frameworks", "another communication hook with a method on DDP's buckets", "refused"
 )
 def test_a_second_communication_hook_is_refused():
     assert run_processes(hooked_before, 2) == ["refused"] * 2

@@ -145,24 +145,27 @@ def test_pruned_weights_are_zero_in_a_file_and_at_the_end(way):
     assert tw.rank() or torch.equal(torch.load("model.pt")["0.weight"] == 0, zeros)
 
 
+@pytest.mark.parametrize("gaps", [(10, 10, 3, 10), (3, 3, 3, 1, 3, 2, 2)], ids=["rare", "frequent"])
 @pytest.mark.parametrize("method", ["continuous", "localsgd"])
-def test_all_ranks_score_one_model_although_they_validate_without_eval(method):
+def test_all_ranks_score_one_model_although_they_validate_without_eval(method, gaps):
     script = Script(method, **({"every": 7} if method == "localsgd" else {}))
     with said():
-        scores = [script.train(steps).score() for steps in (10, 10, 3, 10)]
+        scores = [script.train(steps).score() for steps in gaps]
     tw.finish()
     assert gathered(scores) == [scores] * 2
 
 
-@pytest.mark.parametrize(("first", "every", "requests"), [(1, 1, 0), (1, 5, 0), (20, 2, 1)])
-def test_frequent_passes_without_gradients_belong_to_the_training(
-    monkeypatch, first, every, requests
-):
+@pytest.mark.parametrize(
+    ("steps", "requests"),
+    [(range(1, 41), 0), (range(20, 41), 1), ([1, 2, 3, 5, 6, 9, 11, 13, 14, 18, 20, 21], 0)],
+    ids=["always", "after a warm-up", "at random"],
+)
+def test_frequent_passes_without_gradients_belong_to_the_training(monkeypatch, steps, requests):
     asked = counted(monkeypatch, _mean.AveragingService, "request")
     script = Script()
 
     def generate():
-        if script.steps >= first and script.steps % every == 0:
+        if script.steps in steps:
             script.score(), script.score()
 
     with said() as messages:

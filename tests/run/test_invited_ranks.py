@@ -170,6 +170,9 @@ def test_the_first_host_saves_its_weights_when_it_misses_a_joiner(tmp_path, faul
     (file,) = tmp_path.glob("a/rescued-*.pt")
     assert (code, torch.load(file)["weight"].item()) == (1, 5.0)
     assert f'load_state_dict(torch.load("{file.name}"' in output
+    state = file.with_suffix(".optimizer.pth")
+    assert torch.load(state)["param_groups"][0]["params"] == [0]
+    assert f'optimizer.load_state_dict(torch.load("{state.name}"' in output
 
 
 def test_a_joiners_error_after_the_last_step_ends_nothing(tmp_path):

@@ -653,7 +653,7 @@ def test_the_waits_inside_ddp_do_not_count_as_work(tmp_path):
 
 OWN_HOOK = """
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
-model.register_comm_hook(None, allreduce_hook)
+model.register_comm_hook(None, lambda group, bucket: allreduce_hook(group, bucket))
 train(model, optimizer)
 """
 

@@ -32,6 +32,8 @@ def _pace_model(yolo: Any) -> None:
             plain(*args, **options)
 
     wrap(yolo.DetectionModel, "__init__", init)
+    # `thinwire run` has wrapped that function since, and so hides from the shim who calls it.
+    _answer_program(yolo.torch.cuda, "device_count", 2)
     pace(yolo.DetectionModel)
 
 

@@ -181,6 +181,7 @@ register(
 register(
     "While a method with local steps trains",
     *_writers("to check which model a file holds"),
+    Row("torch.Tensor", "numpy", "to give the ranks' mean to other writers, such as h5py"),
 )
 register(
     "While a method trains inside DDP",

@@ -80,8 +80,8 @@ def ddp_hook(
     Where no method suits the script, "auto" keeps DDP's exact gradients and says why.
 
     Args:
-        model: a DistributedDataParallel model that spans all ranks and has no other communication
-            hook, or a module that wraps one.
+        model: a DistributedDataParallel model that spans all ranks and has no communication hook
+            of the script's own, or a module that wraps one.
         method: "auto", a name in `thinwire methods`, `module:Class`, or a method. The default is
             "auto". `--method` on thinwire's command line overrides it.
         deadline: a wait for other ranks fails after a rank has been silent, or no data has moved,

@@ -5,7 +5,8 @@
                                             and the loop allows it
 
 A script that names `continuous` begins in the middle. The first arrow waits until the optimizer has
-been seen to keep a merge (`_merges.py`). A training goes back only if a hook turns out not to.
+been seen to keep a merge (`_merges.py`). A training goes back only if a hook turns out not to, or
+if its buffers turn out too large for the link (`hooks/_buffers.py`).
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ from thinwire.methods.auto import chooses_pace
 from thinwire.methods.table import method_from_repr, settings_of
 from thinwire.planner.kinds import Kind, kind_of
 from thinwire.planner.rule import AS_FAST, Advice, Option, Situation, advise
+from thinwire.units import format_size
 from thinwire.wire._survivors import among_survivors
 from thinwire.wire.base import Comm
 
@@ -54,6 +56,10 @@ _UNEVEN = 1.15
 
 _SLOW_WAITS = 0.2
 """The part of an exact step in which even the slowest rank waits, if the link is timed again."""
+
+_OLDEST_BUFFERS = 8
+"""Steps that rank 0's changed buffers may take on the link. The other ranks would otherwise train
+with much older ones, and the rounds would queue behind them."""
 
 _STORED = ("auto", "ssgd", "continuous", "localsgd", "diloco", "streaming", "sparseloco")
 """The methods that a checkpoint of `auto` may hold, also one of an earlier release."""
@@ -99,6 +105,7 @@ class Chooser:
         self._merge_checks = merge_checks
         self._is_checking = False  # whether local steps still depend on the optimizers' verdicts
         self._merge_obstacle = ""
+        self._heavy_buffers = 0  # their bytes, if they keep the steps exact
         self._num_timed = TIMED_STEPS
         self._steps_of_others = weakref.WeakKeyDictionary(
             {other: other._first.steps for other in self._others()}
@@ -225,7 +232,7 @@ class Chooser:
     def _announce(self, advice: Advice) -> None:
         situation = advice.situation
         gain = _gain_by_speed(situation.step_times)
-        if self._merge_obstacle:
+        if self._has_obstacle:
             self._tell_of_obstacle()
             return
         text = ""
@@ -265,9 +272,27 @@ class Chooser:
         """Whether faster ranks should take more steps, if the loop allows that."""
         return self._asked.pace != "equal" and self._division.mode is not Mode.UNEQUAL_BATCHES
 
+    @property
+    def _has_obstacle(self) -> bool:
+        return bool(self._merge_obstacle or self._heavy_buffers)
+
+    def _are_heavy(self, buffer_bytes: int, step_time: float) -> bool:
+        """Whether rank 0 would take too long to send such buffers to all others."""
+        if (link := self._link) is None:
+            return False
+        hosts = self._comm.hosts or range(self._comm.size)
+        num_copies = max(sum(host != 0 for host in hosts), 1)
+        seconds = (link.exchange - link.latency) * num_copies * buffer_bytes / link.nbytes
+        return seconds > _OLDEST_BUFFERS * step_time
+
     def _tell_of_obstacle(self) -> None:
         settings = settings_of(self._first.method)
         cause = f"{self._merge_obstacle}, and would undo each average of local steps"
+        if self._heavy_buffers:
+            cause = (
+                f"the model changes {format_size(self._heavy_buffers)} of buffers that DDP keeps "
+                "equal on all ranks, and they would arrive too late for local steps"
+            )
         way = "gradients in 16 bits" if "compress" in settings else "exact gradients, as in DDP"
         self._say(
             f"auto chose {method_words('ssgd', **settings)}: {cause}. All ranks keep one model, "
@@ -326,11 +351,14 @@ class Chooser:
             next((check.cause for check in checks if check.undoes_merges), ""),
             sum(other._link.exchange for other in beside if other._link is not None),
             any(other._are_apart for other in beside),
+            self._first.buffer_bytes,
         ])  # fmt: skip
         if len(reports) < self._comm.size:
             self._give_up()
             return None
-        times, spare, lengths, hindered, factors, kinds, *further = zip(*reports, strict=True)
+        times, spare, lengths, hindered, factors, kinds, *further, buffers = zip(
+            *reports, strict=True
+        )
         workers, are_open, need_exact, obstacles, other_exchanges, are_others_apart = further
         if len(self._timer.seconds) < self._num_timed:
             self._num_timed = max(self._num_timed, max(workers) + 2)
@@ -359,6 +387,12 @@ class Chooser:
             batch_factors=factors if all(factors) else (),
             **Kind(*kinds[0]).fields(max(lengths) or None),  # the ranks' weights may differ by now
         )
+        is_heavy = self._are_heavy(buffers[0], max(times))
+        is_heavy = is_heavy and (self._are_apart or advise(situation).best.method != "ssgd")
+        if is_heavy or self._heavy_buffers:
+            self._heavy_buffers = self._heavy_buffers or buffers[0]
+            self._is_checking = False
+            return advise(situation, lambda option: option.method == "ssgd")
         if self._are_apart and self._is_checking:
             self._merge_obstacle = max(obstacles)
             self._is_checking = any(are_open) and not self._merge_obstacle
@@ -454,6 +488,7 @@ class Chooser:
             waited=timer.waited / max(len(timer.seconds), 1),
             is_hindered=self._division.step_obstacle is not None,
             signs=self._signs.read(),
+            buffer_bytes=self._first.buffer_bytes,
         )
         with self._first.aside():
             is_watching = self._are_apart and self._signs.is_watching
@@ -474,7 +509,7 @@ class Chooser:
             )
         method = self._first.method
         times = [report.step_time for report in reports]
-        if method.follows_speed or self._merge_obstacle or not all(times):
+        if method.follows_speed or self._has_obstacle or not all(times):
             return
         # Ranks also wait for a slower rank, but that rank waits only for the link.
         waited = min(report.waited for report in reports)
@@ -483,7 +518,8 @@ class Chooser:
         is_uneven = self._wants_speed and _gain_by_speed(times) >= _UNEVEN
         has_doubts = is_slow or (is_uneven and not is_hindered)
         is_confirmed, self._had_doubts = has_doubts and self._had_doubts, has_doubts
-        if not (is_confirmed or self._is_checking):
+        is_heavy = self._are_apart and self._are_heavy(reports[0].buffer_bytes, max(times))
+        if not (is_confirmed or self._is_checking or is_heavy):
             return
         if not self._is_checking:
             self._cause = "the link has become slower" if is_slow else "the ranks' speeds differ"
@@ -492,7 +528,7 @@ class Chooser:
             self._usual_wait = waited  # whatever the probes find
         if advice := self._advise(times[self._comm.rank]):
             self._follow(advice)
-        if self._merge_obstacle:
+        if self._has_obstacle:
             self._tell_of_obstacle()
         elif advice and self._first.method != method:
             opening = f"after step {self._first.steps} {self._cause}, so"

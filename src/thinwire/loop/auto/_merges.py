@@ -21,7 +21,8 @@ from typing import NamedTuple
 import torch
 
 from thinwire._base.advice import method_words
-from thinwire._base.torch_internals import STEP_SCHEDULED, step_hooks
+from thinwire._base.torch_internals import STEP_SCHEDULED
+from thinwire.loop.base._optimizer import script_hooks
 from thinwire.loop.core._loop import Loop
 
 _SAMPLES = 4096
@@ -189,9 +190,7 @@ class MergeCheck:
 
 def _may_undo(loop: Loop) -> bool:
     """Whether anything but an optimizer of torch runs in a step."""
-    hooks = [hook for table in step_hooks(loop.optimizer) for hook in table.values()]
-    modules = [str(getattr(hook, "__module__", "")) for hook in hooks]
-    return not (_is_torchs_own(loop) and all(name.startswith("thinwire.") for name in modules))
+    return bool(script_hooks(loop.optimizer)) or not _is_torchs_own(loop)
 
 
 def _is_torchs_own(loop: Loop) -> bool:

@@ -23,6 +23,7 @@ class TimesReport(NamedTuple):
         waited: the seconds for which a step has waited for other ranks.
         is_hindered: whether the loop can't take steps by speed.
         signs: from `GradientSigns.read`.
+        buffer_bytes: see `Loop`.
     """
 
     steps: int
@@ -30,6 +31,7 @@ class TimesReport(NamedTuple):
     waited: float
     is_hindered: bool
     signs: Sequence[int]
+    buffer_bytes: int = 0
 
 
 class Reviews:

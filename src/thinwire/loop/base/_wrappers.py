@@ -24,7 +24,7 @@ from torch.optim import Optimizer
 from thinwire._base import clock
 from thinwire._base.advice import worded
 from thinwire._base.patching import substitute
-from thinwire._base.torch_internals import DDP_IGNORED
+from thinwire._base.torch_internals import DDP_IGNORED, DDP_TRACED
 from thinwire.loop.base._optimizer import optimized
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
@@ -188,7 +188,7 @@ def refresh_scaled_steps(optimizer: Optimizer) -> None:
 def mute(ddp: DistributedDataParallel, on_forward: Callable[[bool], None]) -> Iterator[None]:
     """Within, DDP exchanges neither gradients nor buffers. Frameworks switch `no_sync` themselves,
     so it is set anew for each forward pass; `on_forward` gets whether they had wanted it."""
-    wanted: list[bool] = []
+    wanted: list[tuple[bool, bool]] = []
     ended: list[bool] = []
 
     def assign(name: str, value: bool) -> None:
@@ -197,14 +197,17 @@ def mute(ddp: DistributedDataParallel, on_forward: Callable[[bool], None]) -> It
     def before(*_: Any) -> None:
         if ended:  # by an earlier listener of this very forward pass
             return
-        wanted.append(ddp.require_backward_grad_sync)
+        wanted.append((ddp.require_backward_grad_sync, vars(ddp).get(DDP_TRACED, False)))
+        assign(DDP_TRACED, True)  # a static graph's first pass would exchange despite `no_sync`
         assign("require_backward_grad_sync", False)
         assign("require_forward_param_sync", False)
-        on_forward(not wanted[-1])
+        on_forward(not wanted[-1][0])
 
     def after(*_: Any) -> None:
         if wanted:
-            assign("require_backward_grad_sync", wanted.pop())
+            syncs, is_traced = wanted.pop()
+            assign("require_backward_grad_sync", syncs)
+            assign(DDP_TRACED, is_traced)
 
     with contextlib.ExitStack() as undo:
         undo.callback(ended.append, True)

@@ -255,7 +255,7 @@ class UnequalBatches:
         # `spans_run` reads the whole environment, which is too slow for each pass.
         if group_of(ddp).size() != self._num_ranks and not spans_run(ddp):
             balancer.reporter.obstacle = Obstacle("only some of the ranks train the model")
-        if has_other_hook(ddp) and not self._fixed:
+        if hook.is_on_buckets and has_other_hook(ddp) and not self._fixed:
             balancer.leave(_OWN_HOOK)  # its waits can't be told from the computing
             self._say_if_asked(_OWN_HOOK.reason)
         if inside_join(ddp):

@@ -2,14 +2,15 @@
 
 A method that compares a gradient with its loss needs both before a GradScaler, a clipping or the
 script itself has scaled the gradient. Comparing a sample's norm then and after the step covers
-all of these. Nothing here waits for a GPU.
+all of these. A script may also take its gradients from `torch.autograd.grad`.
+Nothing here waits for a GPU.
 """
 
 from __future__ import annotations
 
 import math
 import operator
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -34,6 +35,16 @@ class BackwardWatch:
         self._flat = flat
         self._loss: torch.Tensor | None = None
         self._norm: torch.Tensor | None = None
+        # Of `autograd.grad`. A script may call `zero_grad` before it assigns those gradients.
+        self._returned_loss: torch.Tensor | None = None
+        self._returned_samples: dict[int, torch.Tensor] = {}
+
+    @property
+    def misses_loss(self) -> bool:
+        """Whether there are gradients, but no pass was seen that has made them."""
+        if self._loss is not None or self._returned_loss is not None:
+            return False
+        return any(param.grad is not None for param in self._flat.params)
 
     def on_backward(self, plain: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         """Goes around `torch.autograd.backward`."""
@@ -44,18 +55,45 @@ class BackwardWatch:
         if all(map(operator.eq, self._versions(), before)):  # the loss of another model
             return None
         given = dict(zip(("tensors", "grad_tensors"), args, strict=False)) | kwargs
-        outputs = tree_leaves(given["tensors"])
-        weights = tree_leaves(given.get("grad_tensors")) + [None] * len(outputs)
+        self._loss = self._add_up(self._loss, given["tensors"], given.get("grad_tensors"))
+        self._norm = self._sample_norm()
+        return None
+
+    def on_gradient(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Goes around `torch.autograd.grad`."""
+        result = plain(*args, **kwargs)
+        given = dict(zip(("outputs", "inputs", "grad_outputs"), args, strict=False)) | kwargs
+        if inside_backward() or given.get("is_grads_batched"):
+            return result
+        inputs = given["inputs"]
+        inputs = tree_leaves(list(inputs.values()) if isinstance(inputs, Mapping) else inputs)
+        grads = result.values() if isinstance(result, Mapping) else result
+        by_input = {id(x): grad for x, grad in zip(inputs, grads, strict=False) if grad is not None}
+        # A penalty or an attack asks for the gradient of the model's input.
+        if any(id(param) in by_input for param in self._flat.params):
+            outputs, weights = given["outputs"], given.get("grad_outputs")
+            self._returned_loss = self._add_up(self._returned_loss, outputs, weights)
+            for key in by_input.keys() & map(id, self._sampled()):
+                if not by_input[key].is_sparse:
+                    before = self._returned_samples.get(key, 0.0)
+                    self._returned_samples[key] = _sample(by_input[key].detach()) + before
+        return result
+
+    def _add_up(
+        self, total: torch.Tensor | None, outputs: Any, weights: Any
+    ) -> torch.Tensor | None:
+        """Add the loss with which a pass has begun."""
+        outputs = tree_leaves(outputs)
+        weights = tree_leaves(weights) + [None] * len(outputs)
         for output, weight in zip(outputs, weights, strict=False):
             if isinstance(output, torch.Tensor):
-                values = output.detach() if weight is None else output.detach() * weight
+                values = output.detach() if weight is None else output.detach() * weight.detach()
                 if type(values) is not torch.Tensor:
                     values = values.as_subclass(torch.Tensor)
                 loss = values.sum(dtype=torch.float32)  # a copy, which the script can't overwrite
                 loss = loss.to(self._flat.params_P.device)
-                self._loss = loss if self._loss is None else self._loss + loss
-        self._norm = self._sample_norm()
-        return None
+                total = loss if total is None else total + loss
+        return total
 
     def clear(self) -> None:
         """The gradients are zero again."""
@@ -64,7 +102,13 @@ class BackwardWatch:
     def take(self, optimizer: torch.optim.Optimizer, needs_shrinkage: bool = True) -> Backward:
         """What is known of the step that the optimizer has just taken."""
         loss, before = self._loss, self._norm
+        if (
+            loss is None
+        ):  # beside a backward pass, `autograd.grad` serves a penalty or an inner step
+            loss, before = self._returned_loss, _norm_of(list(self._returned_samples.values()))
         self.clear()
+        self._returned_loss = None
+        self._returned_samples.clear()
         # Some optimizers choose their rate by themselves, and have None.
         rates = (group.get("lr") for group in optimizer.param_groups)
         rate = sum((x for x in rates if x is not None), 0.0)
@@ -79,12 +123,18 @@ class BackwardWatch:
             grad = param.grad
             yield None if grad is None else (id(grad), version(grad))
 
-    def _sample_norm(self) -> torch.Tensor | None:
+    def _sampled(self) -> Sequence[torch.Tensor]:
         params = self._flat.params
-        grads = (param.grad for param in params[:: -(-len(params) // _TENSORS) | 1])
+        return params[:: -(-len(params) // _TENSORS) | 1]
+
+    def _sample_norm(self) -> torch.Tensor | None:
+        grads = (param.grad for param in self._sampled())
         dense = (grad for grad in grads if grad is not None and not grad.is_sparse)
-        samples = [_sample(grad) for grad in dense]
-        return torch.linalg.vector_norm(torch.cat(samples).float()) if samples else None
+        return _norm_of([_sample(grad) for grad in dense])
+
+
+def _norm_of(samples: list[torch.Tensor]) -> torch.Tensor | None:
+    return torch.linalg.vector_norm(torch.cat(samples).float()) if samples else None
 
 
 def _sample(grad: torch.Tensor) -> torch.Tensor:

@@ -70,6 +70,7 @@ class LoopBody:
         served: the copies of the model that the servers in this process train.
         timed: whether anybody reads where the program's time goes.
         after_exchange: called before each step of the optimizer.
+        on_discarded: called in its place, where only this rank's gradient may have overflowed.
         around_step: returns the block within which the optimizer steps the flat vector.
         is_probed: says whether that block may read or write the vector.
         sums_non_finite: whether an early exchange takes a gradient that isn't finite, as DDP does.
@@ -105,6 +106,7 @@ class LoopBody:
         self.timed = comm.size > 1
         self.after_exchange: list[Callable[[], None]] = []
         self.around_step: Callable[[], contextlib.AbstractContextManager] = contextlib.nullcontext
+        self.on_discarded: Callable[[], None] = lambda: None
         self.is_probed: Callable[[], bool] = lambda: False
         self.sums_non_finite = False
         self.non_finite: NonFiniteError | None = None
@@ -257,6 +259,8 @@ class LoopBody:
             grad_P.copy_(direction)
         # Momentum would turn a step along zero into a real one.
         if (self._request is Request.FLUSH or self.flat.discarded) and not self._has_gradient():
+            if self.flat.discarded and self._request is not Request.FLUSH:
+                self.on_discarded()
             return
         for call in self.after_exchange:
             call()
@@ -303,6 +307,10 @@ class LoopBody:
     def scattered_gradient(self) -> Scattered:
         """See `Script`."""
         return self.flat.scattered_grad()
+
+    def misses_loss(self) -> bool:
+        """See `Script`."""
+        return self.backward.misses_loss
 
     def take_backward(self, has_slope: bool) -> Backward:
         """See `Script`."""

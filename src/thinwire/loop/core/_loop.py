@@ -167,6 +167,8 @@ class Loop:
         samples: the size of this rank's data set, if the script has given it.
         division: says how the ranks divide the work. The loops of one model have the same.
         inside_ddp: whether a hook has muted a DistributedDataParallel around the model.
+        buffer_bytes: of the buffers that rank 0 keeps sending in DDP's place, as far as this rank
+            knows.
         events: tell other features of the steps.
         updates: the steps of this process in which its GradScaler has kept the gradient.
         timers: those that leave out what happens within `aside`.
@@ -203,6 +205,7 @@ class Loop:
         self.samples: int | None = None
         self.division = Division()
         self.inside_ddp = False
+        self.buffer_bytes = 0
 
         self.events = StepEvents()
         self.updates = 0
@@ -434,6 +437,7 @@ class Loop:
             self.stops.append(observer.loss.listen(Listener.METHOD, self._add_loss))
         if several and (isinstance(self.method, Auto) or self.method.in_background):
             self.stops.append(observer.backward.listen(Listener.METHOD, self._on_backward))
+            self.stops.append(observer.gradient.listen(Listener.METHOD, self._on_gradient))
         if self._cost is not None:
             self._cost.attach(self.model)
             self.stops.append(self._cost.detach)
@@ -486,6 +490,11 @@ class Loop:
     def _on_backward(self, plain: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         if self.method.in_background:
             return self.body.backward.on_backward(plain, *args, **kwargs)
+        return plain(*args, **kwargs)
+
+    def _on_gradient(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if self.method.in_background:
+            return self.body.backward.on_gradient(plain, *args, **kwargs)
         return plain(*args, **kwargs)
 
     def _add_loss(self, loss: torch.Tensor) -> None:

@@ -198,8 +198,10 @@ class FirstBatchCheck:
         if self._done:
             return
         tensors = [leaf for leaf in tree_leaves(inputs) if isinstance(leaf, torch.Tensor)]
-        if tensors:
-            self._digests.append(digest_of(tensors) or "")
+        # Within `torch.func.grad`, no tensor gives its bytes.
+        with contextlib.suppress(RuntimeError):
+            if tensors:
+                self._digests.append(digest_of(tensors) or "")
 
     def step(self) -> None:
         """All passes of a step are done, or the loop ends without one. All ranks call."""

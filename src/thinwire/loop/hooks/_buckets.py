@@ -67,6 +67,11 @@ Future: TypeAlias = "torch.futures.Future[torch.Tensor]"
 _LOG_EVERY = 10
 """Steps between lines of the record, as in `distribute`."""
 
+_AVERAGING_HOOKS = [
+    f"torch.distributed.algorithms.ddp_comm_hooks.{name}"
+    for name in ("default_hooks", "powerSGD_hook", "quantization_hooks")
+]
+
 _ONE_HOOK = (
     "DDP allows one communication hook, and this model has another: remove the existing one, or "
     "the framework option that sets it"
@@ -89,6 +94,21 @@ class _NotSaved(list[Any]):
 def has_other_hook(ddp: DistributedDataParallel) -> bool:
     """Whether the model has a communication hook that isn't ours."""
     return any(hook is not _send for hook, _ in vars(ddp).get(DDP_HOOKS, ()))
+
+
+def has_own_hook(ddp: DistributedDataParallel) -> bool:
+    """Whether that hook may change the training, and isn't only torch's way to send the mean."""
+    return any(
+        not (hook is _send or _only_averages(hook)) for hook, _ in vars(ddp).get(DDP_HOOKS, ())
+    )
+
+
+def _only_averages(hook: Callable[..., Any]) -> bool:
+    """torch's wrappers, such as `fp16_compress_wrapper`, may have any hook inside."""
+    if getattr(hook, "__module__", "") not in _AVERAGING_HOOKS:
+        return False
+    inner = (cell.cell_contents for cell in getattr(hook, "__closure__", None) or ())
+    return all(_only_averages(x) for x in inner if callable(x))
 
 
 def bucket_hook(

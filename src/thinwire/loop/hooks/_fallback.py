@@ -26,7 +26,7 @@ from thinwire.loop.base._place import rank, size
 from thinwire.loop.base._wrappers import group_of, ranks_of
 from thinwire.loop.core._refuse import SavedOnBuckets, Unsuited, check
 from thinwire.loop.hooks._base import AbstractHook, hook_of, open_hooks
-from thinwire.loop.hooks._buckets import bucket_hook, has_other_hook
+from thinwire.loop.hooks._buckets import bucket_hook, has_other_hook, has_own_hook
 from thinwire.loop.hooks._muted import LoopHook
 from thinwire.methods import SSGD, Auto, Method
 from thinwire.methods._fitting import Facts, fitted, fitted_line, name_of, resumed_line
@@ -50,13 +50,11 @@ def check_world(ddp: DistributedDataParallel) -> None:
 def check_wrapper(ddp: DistributedDataParallel) -> None:
     """Raise `Unsuited` for a wrapper that can't be muted, or whose model differs by rank."""
     check_world(ddp)
-    if has_other_hook(ddp):
+    if has_own_hook(ddp):
         raise Unsuited(
             "DDP allows one communication hook, and this model has another",
             "Remove the existing one, or the framework option that sets it",
         )
-    if ddp.static_graph:
-        raise Unsuited("the model is wrapped with DDP's static_graph=True", "Remove it")
     if inside_join(ddp):
         raise Unsuited(
             "the script trains inside DDP's join()",

@@ -19,9 +19,12 @@ from thinwire.loop.core._steps import GradientRules
 from thinwire.loop.hooks._base import AbstractHook, open_hooks
 from thinwire.loop.hooks._beside import before_meeting, train_beside_others
 from thinwire.loop.hooks._buckets import by_buckets
+from thinwire.loop.hooks._buffers import CommonBuffers, broadcasts_buffers
 from thinwire.loop.hooks._reducer import free_buckets
 from thinwire.loop.hooks._waits import Waits
+from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._model_hooks import as_one_model
+from thinwire.loop.observer._observer import observer
 from thinwire.loop.public import begin_loops, end_loops
 from thinwire.loop.record._journal import Values
 from thinwire.loop.shared._files import watch_files
@@ -112,8 +115,12 @@ class LoopHook(AbstractHook):
             self.sharing = Sharing(self.model, self.loops, self.undo)
             self.undo.callback(watch_files(self.sharing))
             is_further = any(isinstance(hook, LoopHook) and hook.waits for hook in open_hooks)
-            self.waits = Waits(self.loops[-1], self.sharing, self.leave, self.undo, is_further)
+            self.waits = Waits(self.loops, self.sharing, self.leave, self.undo, is_further)
             train_beside_others(self.sharing, self.loops, self.undo)
+        if broadcasting := [ddp for ddp in self.wrappers if broadcasts_buffers(ddp)]:
+            on_forward = CommonBuffers(broadcasting, self.loops).on_forward
+            for ddp in broadcasting:
+                self.undo.callback(observer.before_forward(ddp, Listener.BUFFERS, on_forward))
 
     def mute_ddp(self) -> None:
         """Keep DDP from exchanging until the hook is closed."""
@@ -135,6 +142,8 @@ class LoopHook(AbstractHook):
                 # The form on updates would end with an average, which can round equal weights.
                 loop.is_settled = True
                 loop.settle(self.asked, GradientRules())
+            if loop.chooser is not None:
+                loop.chooser.pending = False  # the successor says why there is nothing to choose
             if loop.journal is not None:
                 loop.journal.is_handed_over = not loop.steps
         self.leave(None)

@@ -7,17 +7,22 @@ each step makes them wait for each other all the same, so the run says once what
 from __future__ import annotations
 
 import contextlib
+import inspect
 import sys
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from types import FrameType
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
 from thinwire._base import clock
 from thinwire._base.advice import worded
 from thinwire._base.observing import tell
+from thinwire._base.torch_internals import tree_leaves
+from thinwire.loop.base._optimizer import script_hooks
 from thinwire.loop.core._catching_up import can_be_woken
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._states import State
@@ -67,7 +72,7 @@ class Waits:
     """Watches torch.distributed for one hook.
 
     Args:
-        loop: the hook's last loop, with two ranks or more.
+        loops: the hook's loops, with two ranks or more.
         sharing: is told of collectives and barriers.
         close: ends the hook, with the error that ends the script or None.
         undo: takes what is to be undone at the hook's end.
@@ -75,24 +80,29 @@ class Waits:
 
     Attributes:
         entered: collectives of all ranks so far, whenever they came.
-        inside_optimizer: whether one came from the optimizer's own step.
+        inside_optimizer: whether an optimizer exchanges its updates by them.
     """
 
     def __init__(
         self,
-        loop: Loop,
+        loops: Sequence[Loop],
         sharing: Sharing,
         close: Callable[[BaseException | None], None],
         undo: contextlib.ExitStack,
         is_further: bool = False,
     ):
         self.entered, self.inside_optimizer = 0, False
+        loop = loops[-1]
         self._loop, self._sharing, self._close = loop, sharing, close
+        self._loops = loops
+        self._values_in_hooks = 0  # in this step
         self._sites: Counter[tuple[str, str, str]] = Counter()
         self._seconds, self._steps, self._steps_with = 0.0, 0, 0
         self._began: float | None = None
         self._this_step: list[tuple[tuple[str, str, str], float]] = []
         self._reported = bool(loop.comm.rank) or is_further
+        for each in loops:
+            each.body.on_discarded = partial(_call_hooks, each.optimizer)
         loop.events.after_step.listen(Listener.WAITS, self._after_step)
         undo.callback(observer.collective.listen(Listener.WAITS, self._on_collective))
         undo.callback(observer.end.listen(Listener.WAITS, self._on_end))
@@ -114,7 +124,9 @@ class Waits:
         if not call.spans(self._loop.comm.size):
             return make_call(call)
         self.entered += 1
-        self.inside_optimizer |= self._loop.state is State.IN_METHOD
+        for loop in self._loops:
+            if loop.state is State.IN_METHOD:
+                self.inside_optimizer |= self._exchanges_updates(loop, call)
         self._sharing.before_collective(can_be_woken(call))
         counts = between_rounds(self._loop.method, self._loop.steps) and not self._quiet
         if site := counts and _site(call.name, sys._getframe(1)):
@@ -129,6 +141,14 @@ class Waits:
             self._sharing.after_barrier()
         return result
 
+    def _exchanges_updates(self, loop: Loop, call: Collective) -> bool:
+        """Judge a collective during an optimizer's step. A hook on that step belongs to the script,
+        and may sum a router's counts. It must send about a model to count."""
+        tensors = [x for x in tree_leaves(call.arguments) if isinstance(x, torch.Tensor)]
+        self._values_in_hooks += sum(x.numel() for x in tensors)
+        is_large = 2 * self._values_in_hooks >= len(loop.flat.params_P)
+        return is_large or _is_inside_step(loop.optimizer)
+
     def _after_device(self) -> float:
         """Return the time at which the model's device has finished its queue."""
         self._loop.wait_for_device()
@@ -137,6 +157,7 @@ class Waits:
     def _after_step(self) -> None:
         """Count what came since the step before. What follows the last step costs nothing."""
         calls, self._this_step = self._this_step, []
+        self._values_in_hooks = 0
         if self._reported or self._loop.method.traits.lockstep or self._loop.method.period == 1:
             return
         if self._began is None:
@@ -167,6 +188,22 @@ class Waits:
             f"{self._steps} steps: {self._sites.total()} collectives of torch.distributed{cost}. "
             f"{most} are {name} from {place}. {_advice(remedy, method)}"
         )
+
+
+def _call_hooks(optimizer: torch.optim.Optimizer) -> None:
+    """This rank leaves its update out, but the others may wait for it in a hook's collective."""
+    for hook in script_hooks(optimizer):
+        hook(optimizer, (optimizer,), {})
+
+
+def _is_inside_step(optimizer: torch.optim.Optimizer) -> bool:
+    """Whether the `step` of its class is among the callers. torch calls the hooks around that."""
+    steps = (vars(kind)["step"] for kind in type(optimizer).__mro__ if "step" in vars(kind))
+    codes = {getattr(inspect.unwrap(step), "__code__", None) for step in steps}
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and frame.f_code not in codes:
+        frame = frame.f_back
+    return frame is not None
 
 
 def _advice(remedy: str, method: Method) -> str:

@@ -26,6 +26,7 @@ class Listener(Enum):
     SERVED = "run/serve/pacing.py"  # trains for a server
     OPTIMIZERS = "hooks/_script.py"  # follows the script's optimizers, and resumes their state
     MUTING = "base/_wrappers.py"  # turns DDP's own exchange off
+    BUFFERS = "hooks/_buffers.py"  # gives all ranks rank 0's buffers in DDP's place
     BUCKETS = "hooks/_buckets.py"  # runs a method on DDP's buckets instead
     CHECKPOINTS = "hooks/_checkpoints.py"  # gathers the ranks' states for a framework's file
     WAITS = "hooks/_waits.py"  # tells ONE_MODEL of collectives, and says what they cost
@@ -74,6 +75,7 @@ FORWARD = (
     Listener.OPTIMIZERS,  # may begin or end the method, and with it most of the following
     Listener.ONE_MODEL,  # takes the mean away before the method looks at the weights
     Listener.MUTING,
+    Listener.BUFFERS,
     Listener.METHOD,
     Listener.BUCKETS,
     Listener.RECORD,
@@ -87,10 +89,17 @@ COMPILED = (Listener.ONE_MODEL, Listener.UNEQUAL)
 CAPTURED_PASS = (Listener.METHOD,)
 REPLAY = (Listener.ONE_MODEL,)
 EXPORT = (Listener.ONE_MODEL,)
+ARRAY = (Listener.FILES,)
 
 SCALING = (Listener.GRADIENTS, Listener.BUCKETS)
 # UNEQUAL weights the gradient, and METHOD needs the loss that belongs to it.
-BACKWARD = (Listener.BYPASSED, Listener.UNEQUAL, Listener.LAUNCHER, Listener.METHOD)
+BACKWARD = (
+    Listener.BYPASSED,
+    Listener.UNEQUAL,
+    Listener.LAUNCHER,
+    Listener.METHOD,
+    Listener.RESCUE,
+)
 LOSS = (
     Listener.UNEQUAL,
     Listener.START,
@@ -108,6 +117,7 @@ BEFORE_STEP = (
     Listener.SETTINGS,  # may restart the method
     Listener.ONE_MODEL,  # takes the mean away, and offers the weights that another rank waits for
     Listener.OTHER_MODELS,  # offers those of the other models
+    Listener.BUFFERS,  # the other ranks may be waiting for this in their forward passes
     Listener.UNEQUAL,  # may wait for the ranks' reports, so all offers must have been made
 )
 # These two come from torch's own step, of any optimizer, which a method may take or leave out.
@@ -121,6 +131,7 @@ AFTER_STEP = (
     Listener.UNEXCHANGED,
     Listener.ONE_MODEL,
     Listener.WAITS,
+    Listener.BUFFERS,
     Listener.OTHER_MODELS,
     Listener.POSITION,
     Listener.UNEQUAL,  # ends the step's time, which includes their work
@@ -133,7 +144,7 @@ BEFORE_ZERO_GRAD = (Listener.ONE_MODEL,)
 
 AFTER_SWITCH = (Listener.ON_DEMAND,)
 # UNEQUAL holds its last meeting before ON_DEMAND tells the other ranks that this one has left.
-BEFORE_FINISH = (Listener.ONE_MODEL, Listener.UNEQUAL, Listener.ON_DEMAND)
+BEFORE_FINISH = (Listener.ONE_MODEL, Listener.BUFFERS, Listener.UNEQUAL, Listener.ON_DEMAND)
 COLLECTIVE = (
     Listener.OWN_EXCHANGE,  # only counts, and only until a method has begun
     Listener.BYPASSED,  # leaves out the sums of gradients, so the others hear of none

@@ -83,6 +83,7 @@ class Observer:
             a CUDA graph. It comes only where one of those has a listener.
         replay: a CUDA graph is about to be replayed.
         export: `torch.export.export` is about to trace a model, also for ONNX.
+        array: around `Tensor.numpy`, by which values reach all writers outside of torch.
         scaling: a GradScaler is about to scale a loss.
         backward: around `torch.autograd.backward`.
         gradient: around `torch.autograd.grad`.
@@ -127,6 +128,7 @@ class Observer:
             lambda _: patch_everywhere("torch.export", ["export"], self._on_export),
             by_name=True,
         )
+        self.array = _around(order.ARRAY, "torch.Tensor.numpy")
 
         self._scale = _Shared(lambda: wrap(f"{_SCALER}.scale", self._on_scale))
         self.scaling = Event[Callable[[torch.GradScaler], object]](order.SCALING, self._scale.use)

@@ -3,11 +3,15 @@
 Tensors are recognised by their values (`_origins.py`), so it doesn't matter how a script has named
 or derived them. A copy, cast or slice of this rank's present weights is replaced by the mean's.
 What a script has computed from them, such as a moving average, is written as it is.
+
+Writers that thinwire doesn't know, such as h5py or `tofile`, need an array. So the mean also takes
+the place of a weight that the script turns into one.
 """
 
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -22,6 +26,9 @@ from thinwire.loop.shared._model import always_equal
 from thinwire.loop.shared._origins import beginnings, copied_from
 from thinwire.loop.shared._sharing import Sharing
 from thinwire.loop.shared._writes import Item, items_in, with_tensors
+from thinwire.wire.staging import to_host
+
+_WRAPPING = ("thinwire.loop.observer.", "thinwire._base.patching")
 
 _watched: list[Sharing] = []
 _unpatch: list[Callable[[], None]] = []
@@ -31,11 +38,12 @@ def watch_files(sharing: Sharing) -> Callable[[], None]:
     """Look at each file that the script writes; returns what to call at the training's end."""
     if not _watched:
         _unpatch.append(observer.write.listen(Listener.FILES, _on_write))
+        _unpatch.append(observer.array.listen(Listener.FILES, _on_array))
     _watched.append(sharing)
 
     def stop() -> None:
         _watched.remove(sharing)
-        if not _watched:
+        while _unpatch and not _watched:
             _unpatch.pop()()
 
     return stop
@@ -59,6 +67,47 @@ def _on_write(write: Callable[[list[Any], str], Any], content: list[Any], file: 
             content = with_tensors(content, {source: cut() for source, cut in copies.items()})
             items = items_in(content)
         return write(content, file)
+
+
+def _on_array(plain: Callable[..., Any], x: torch.Tensor, /, *args: Any, **kwargs: Any) -> Any:
+    """Convert the mean in the place of one of this rank's weights, or of a copy. May block."""
+    for sharing in _watched:
+        may_be_weight = sharing.local and x.numel() in sharing.model.sizes and x.is_floating_point()
+        if may_be_weight and sharing.may_ask and not _is_called_by_thinwire():
+            x = _shared_for(sharing, x)
+    return plain(x, *args, **kwargs)
+
+
+def _is_called_by_thinwire() -> bool:
+    """Whether the code that has called the observer's wrapper of `numpy` is thinwire's."""
+    frame: Any = sys._getframe(2)
+    while frame.f_back and frame.f_globals.get("__name__", "").startswith(_WRAPPING):
+        frame = frame.f_back
+    return frame.f_globals.get("__name__", "").startswith("thinwire.")
+
+
+def _shared_for(sharing: Sharing, x: torch.Tensor) -> torch.Tensor:
+    """The mean's values if `x` has a whole weight's, in any shape or dtype; otherwise `x`."""
+    if type(x.data) is not torch.Tensor or x.layout is not torch.strided or x.is_meta:
+        return x
+    params = sharing.model.trained_of_size(x.numel())
+    if any(x.data_ptr() == param.data_ptr() for param in params.values()):
+        sharing.show_for_array()  # the mean lies in that very memory
+        return x
+    if not x.is_cpu or x.min() == x.max():  # any tensor of zeros equals a bias that is still zero
+        return x
+    own = sharing.model.own_values(params)
+    # Most such tensors are outputs. Their first value tells that, for one wait and no large copy.
+    firsts = to_host(*(weight.data[(0,) * weight.dim()] for weight in own.values()))
+    for (name, weight), first in zip(own.items(), firsts, strict=True):
+        if first.to(x.dtype) != x[(0,) * x.dim()]:
+            continue
+        for cut in (torch.detach, torch.t) if weight.dim() == 2 else (torch.detach,):
+            if torch.equal(cut(weight.data).reshape(x.shape).to(x), x):
+                sharing.show_for_array()
+                shown = cut(params[name].data).reshape(x.shape)
+                return shown.to(x, copy=True) if sharing.showing else x
+    return x
 
 
 def _own_copies(sharing: Sharing, items: Sequence[Item]) -> dict[int, Callable[[], Any]]:

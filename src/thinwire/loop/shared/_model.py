@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from typing import TypeAlias
 
 import torch
@@ -132,6 +132,7 @@ class SharedModel:
         self.module, self._loops = module, loops
         self.shared: OrderedDict[int, None] = OrderedDict()
         self._swaps: list[Swap] = []
+        self._sizes: tuple[list[int], set[int]] = [], set()
         self._hidden_sample: torch.Tensor | None = None
         self._after_step: torch.Tensor | None = None
         untrained = self._untrained()
@@ -142,6 +143,19 @@ class SharedModel:
     def trained(self) -> list[nn.Parameter]:
         """The parameters that the loops exchange."""
         return [param for loop in self._loops for param in loop.flat.params]
+
+    @property
+    def sizes(self) -> Container[int]:
+        """Their numbers of values, above one. Scripts log a temperature."""
+        counts = [len(loop.flat.params) for loop in self._loops]
+        if counts != self._sizes[0]:  # at first, and when layers were unfrozen
+            self._sizes = counts, {param.numel() for param in self.trained} - {0, 1}
+        return self._sizes[1]
+
+    def trained_of_size(self, numel: int) -> dict[str, nn.Parameter]:
+        """Those with so many values, by name."""
+        fitting = {id(param) for param in self.trained if param.numel() == numel}
+        return {name: p for name, p in self.module.named_parameters() if id(p) in fitting}
 
     @property
     def depth(self) -> int:

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+from collections import deque
+
 _RARE = 8
-"""Steps between such passes from which they count as evaluations. Pseudo-labels, a GAN's samples
-and generation come more often, and must not cost an exchange each time."""
+"""Steps between such passes from which they always count as evaluations."""
+
+_HABIT, _REMEMBERED = 3, 16
+"""Passes belong to the training if so many of the last so many have come after the very next step.
+Pseudo-labels and a GAN's samples always do, and self-conditioning does in a random half of the
+steps. They must not cost an exchange each time."""
 
 
 class RarePasses:
@@ -16,7 +22,7 @@ class RarePasses:
     def __init__(self) -> None:
         self._last_step = 0
         self._own_steps = 0
-        self._num_long_gaps = 0
+        self._gaps: deque[int] = deque(maxlen=_REMEMBERED)  # in this rank's own steps
         self._is_rare = False
 
     def after_step(self) -> None:
@@ -29,9 +35,11 @@ class RarePasses:
             return self._is_rare
         # Where steps go by speed, a single one of a slow rank may span many global steps.
         is_long_gap = step - self._last_step >= _RARE and self._own_steps > 1
-        # An epoch's end may come soon after one of the regular validations.
-        self._is_rare = is_long_gap or self._num_long_gaps >= 2
-        self._num_long_gaps = self._num_long_gaps + 1 if is_long_gap else 0
+        # An epoch's end may come right after one of the regular validations.
+        is_regular = len(self._gaps) >= 2 and min(self._gaps[-1], self._gaps[-2]) > 1
+        is_habit = self._gaps.count(1) >= _HABIT
+        self._is_rare = is_long_gap or ((self._own_steps > 1 or is_regular) and not is_habit)
+        self._gaps.append(self._own_steps)
         self._last_step = step
         self._own_steps = 0
         return self._is_rare

@@ -18,7 +18,8 @@
 An evaluation is a call of the model, or any other use of its weights between two training passes
 (`observer/_reads.py`). Both count in eval mode, and without gradients if they are rare.
 
-An own loop sees the mean only while it writes a file or is inside `tw.evaluate`.
+An own loop sees the mean only while it writes a file, inside `tw.evaluate`, and once it has turned
+a weight into an array.
 Digests decide what is averaged, and what the script has changed while it saw the mean.
 """
 
@@ -146,6 +147,8 @@ class Sharing:
                 undo.callback(add_state_dict_hook(uncompiled, self._on_state_dict))
                 undo.callback(observer.compiled.listen(Listener.ONE_MODEL, reads.before_compiled))
                 undo.callback(reads.stop)
+        else:
+            undo.callback(observer.before_forward(module, Listener.ONE_MODEL, self._on_own_forward))
         if served:
             undo.callback(observer.loader.listen(Listener.ONE_MODEL, self._on_epoch))
             when_woken.append(self._publish_and_block)
@@ -161,6 +164,13 @@ class Sharing:
         """Whether the ranks have taken steps of their own and go on, and the script is asking."""
         apart = self.loop.steps > 0 and not self.loop.method.traits.lockstep
         return apart and self.state is not View.ENDED and this_thread() == self._thread
+
+    @property
+    def may_ask(self) -> bool:
+        """Whether the ranks' models differ, and the script is between two of its steps."""
+        if not self.local or self.state is View.TOGETHER or always_equal(self.loop.method):
+            return False
+        return not any(loop.inside_step for loop in self._loops) and not self._inside_step
 
     @property
     def _moment(self) -> Moment:
@@ -372,6 +382,11 @@ class Sharing:
             self._last_gradients_kind = forward.kind
             self._stop_reads()
 
+    def _on_own_forward(self, forward: Forward) -> None:
+        if forward.has_gradients:
+            self.hide()
+            held_signals.deliver()
+
     def _on_read(self, kind: Kind) -> None:
         """The script uses the weights, perhaps without calling the model. May block."""
         if kind is Kind.TRAINING:
@@ -421,6 +436,14 @@ class Sharing:
         asking = self.local and self.state is not View.TOGETHER
         if asking and (not self._used_every_step(what) or self.showing):
             self.show_for_file()
+
+    def show_for_array(self) -> None:
+        """A weight leaves torch, probably for a file. Show the mean, unless that happens after
+        every step. May block."""
+        if self._used_every_step("array") or self.showing:
+            return
+        if (reason := self.show_for_file()) and not self.ranks_agree():
+            self.warn_of_own("turns its own weights into arrays", reason)
 
     def show_for_file(self) -> str:
         """Show the mean, since the model is being saved; returns why that can't be, or "". May

@@ -4,7 +4,7 @@ It merges the sums that have arrived, and begins a round with its own change (`_
 waits in three cases:
 
 * The gap between the ranks' losses and that of their mean is large (`_gap.py`). Each step then
-  waits for its own round.
+  waits for its own round. So does a step without a loss by which to measure the gap.
 * The link hasn't carried an average for `max_steps`.
 * It is several steps ahead of a slower rank. Such a lead would last, and gain no time.
 
@@ -166,6 +166,7 @@ class Stream:
         self._zeros = KeptZeros()
         self._merged = Settled()
         self._is_overdue = False
+        self._misses_loss = False  # in the last step
         self._has_told = self._has_sent_signs = False
         self._has_rest = True
         self._is_saved = False
@@ -187,6 +188,11 @@ class Stream:
     @property
     def _is_waiting(self) -> bool:
         return self._stage is Stage.WAITING
+
+    @property
+    def _may_soar(self) -> bool:
+        """Whether the drift may outgrow a round of signs. Only a loss would show that."""
+        return self._misses_loss or bool(self._gap.wait.has_soared)
 
     @property
     def global_steps(self) -> float:
@@ -380,10 +386,10 @@ class Stream:
     def _rounds_in_step(self) -> int:
         """While the steps wait. A sum of over two terms is rounded again, and what that leaves out
         is late for all ranks. Near the highest rate that DDP bears, it can't wait for a step."""
-        return 2 if self._gap.wait.has_soared and self._w.size > 2 else 1
+        return 2 if self._may_soar and self._w.size > 2 else 1
 
     def _choose(self) -> RoundForm:
-        w, has_soared = self._w, bool(self._gap.wait.has_soared)
+        w, has_soared = self._w, self._may_soar
         # Bytes cost the processor, which a GPU's steps don't miss.
         is_thrifty = self._gap.is_calm and w.params.is_cpu and not w.comm.simulated
         step, spacing = self._step_time, self._spacing
@@ -465,7 +471,10 @@ class Stream:
             self._merge()
 
     def _follow_gap(self) -> None:
-        stage = Stage.WAITING if self._gap.wait.is_on else Stage.OVERLAPPING
+        # The first step's backward pass may have come before the method was chosen.
+        script = self._script
+        self._misses_loss = script is not None and self._steps > 1 and script.misses_loss()
+        stage = Stage.WAITING if self._gap.wait.is_on or self._misses_loss else Stage.OVERLAPPING
         if stage is self._stage:
             return
         self._stage = stage
@@ -492,10 +501,14 @@ class Stream:
             sum(shares[r] / (readings[r].step or step) for r in x if r in readings) for x in hosts
         ]
         alone = sum(shares) / max(rates) if step else math.inf
+        cause = "the ranks' weights drift so far apart that the loss suffers"
+        end = "the drift has calmed down"
+        if not self._gap.wait.is_on:
+            cause = "thinwire sees no loss by which to measure the ranks' drift"
+            end = "its gradients come from backward() or torch.autograd.grad()"
         line = (
-            "each step waits for its own round, since the ranks' weights drift so far apart that "
-            f"the loss suffers. A step then takes about {format_time(waiting)} in place of "
-            f"{format_time(step)}, until the drift has calmed down"
+            f"each step waits for its own round, since {cause}. A step then takes about "
+            f"{format_time(waiting)} in place of {format_time(step)}, until {end}"
         )
         if steering.form.bits < AVERAGE_BITS:
             line += ". So slow a link can't take all the drift back, and the loss may end higher"

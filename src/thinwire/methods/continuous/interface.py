@@ -44,6 +44,10 @@ class Script(Protocol):
         """The gradient of the step that the optimizer has just taken."""
         ...
 
+    def misses_loss(self) -> bool:
+        """Whether that gradient has come from a loss that the loop hasn't seen."""
+        ...
+
     def take_backward(self, has_slope: bool) -> Backward:
         """What belongs to that gradient. Its shrinkage is only measured if a merge has used it."""
         ...

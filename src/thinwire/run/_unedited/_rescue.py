@@ -29,6 +29,7 @@ import torch
 from torch import nn
 
 from thinwire._base import log
+from thinwire._base.fibers import inside_backward
 from thinwire._base.observing import one_line, tell
 from thinwire._base.system.signals import TERMINATE
 from thinwire.errors import (
@@ -39,7 +40,7 @@ from thinwire.errors import (
     WorkerFailedError,
 )
 from thinwire.loop import rank
-from thinwire.loop.interface import Listener, ddp_in, observer, open_hooks, running
+from thinwire.loop.interface import Listener, ddp_in, observer, open_hooks, optimizers_of, running
 from thinwire.run._unedited._disk import full_disk_behind
 from thinwire.run._unedited._mailbox import TURN, Job, Mailbox
 from thinwire.wire._lost import needs_lost_rank
@@ -55,10 +56,8 @@ _STILL_TURNS = round(300 / TURN)
 _VERDICT_TURNS = round(5 / TURN)
 """Turns for which a joiner's failed script waits until its launcher has learnt of the cause."""
 
-_BEGIN_ANEW = (
-    "The optimizer and the schedule then begin anew, so prefer a recent checkpoint of the script, "
-    "if it has one"
-)
+_PREFER = "so prefer a recent checkpoint of the script, if it has one"
+_BEGIN_ANEW = f"The optimizer and the schedule then begin anew, {_PREFER}"
 
 
 class _LostError(ThinwireError):
@@ -117,6 +116,7 @@ class Rescue:
         if not self._watching:
             self._watching = True
             observer.loss.listen(Listener.RESCUE, self._on_backward)
+            observer.gradient.listen(Listener.RESCUE, self._on_gradient)
             script = threading.get_ident()
             look = self._look_for_request if self._leads_joiner else lambda: self._look(script)
             self._mailbox.watch(look)
@@ -189,7 +189,14 @@ class Rescue:
         of_torch = of_torch and not isinstance(error, ThinwireError)  # the backend's are both
         return bool(self._reason) or isinstance(error, of_wire) or of_torch
 
-    def _on_backward(self, _: torch.Tensor) -> None:
+    def _on_gradient(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """A loop may never call `backward`."""
+        gradients = plain(*args, **kwargs)
+        if running and running[0].steps and not inside_backward():
+            self._on_backward(None)
+        return gradients
+
+    def _on_backward(self, _: torch.Tensor | None) -> None:
         with self._saving:  # no step may change the weights that another thread is saving
             self._passes += 1
         if self._passes == 2 and self._models:
@@ -249,7 +256,7 @@ class Rescue:
         self._has_saved = True
         models = [getattr(model, "_orig_mod", model) for model in self.models()]  # torch.compile
         name = time.strftime("rescued-%Y%m%d-%H%M%S") + suffix
-        paths = []
+        rescued: list[tuple[nn.Module, Path, str]] = []
         self._mailbox.saving.write()
         try:
             for number, model in enumerate(models, start=1):
@@ -261,14 +268,17 @@ class Rescue:
                     where = f"in {folder} or elsewhere"
                     self._advice.append(f"{weights} couldn't be saved {where}: {error}")
                     continue
-                paths.append(str(saved))
+                rescued.append((model, saved, line))
+            if rescued and self._is_first_host:
+                self._mailbox.saved.write([str(saved) for _, saved, _ in rescued])
+            # These are larger and matter less, so they come after all weights.
+            for model, saved, line in rescued:
                 self._advice.append(
-                    f"{cause}, so {weights} are saved in {saved}. To go on from them, "
-                    f"{self._move_words(saved)}have the script call {line} before it trains, and "
-                    f"start it with --send {saved.name}. {_BEGIN_ANEW}{last}"
+                    f"{cause}, so the weights of {type(model).__name__} are saved in {saved}. To "
+                    f"go on from them, {self._move_words(saved)}have the script call {line} before "
+                    f"it trains, and start it with --send {saved.name}. "
+                    f"{_save_optimizers(model, saved)}{last}"
                 )
-            if paths and self._is_first_host:
-                self._mailbox.saved.write(paths)
         finally:
             with contextlib.suppress(OSError):
                 self._mailbox.saving.remove()
@@ -314,6 +324,34 @@ class Rescue:
                 time.sleep(TURN)
         while self._watching and self._is_asked:
             time.sleep(TURN)  # the launcher limits this wait
+
+
+def _save_optimizers(model: nn.Module, weights: Path) -> str:
+    """Write the states of a model's optimizers beside its weights. Returns the advice on them."""
+    files: list[Path] = []
+    try:
+        optimizers = optimizers_of(model, frozen=True)
+        for number, optimizer in enumerate(optimizers, start=1):
+            suffix = f".optimizer-{number}.pth" if len(optimizers) > 1 else ".optimizer.pth"
+            files.append(weights.with_suffix(suffix))
+            torch.save(optimizer.state_dict(), files[-1])
+    except Exception as error:  # the disk is full, or other ranks hold a part of the state
+        log.tolerated("saving the optimizer's state", error)
+        for file in files:
+            with contextlib.suppress(OSError):
+                file.unlink()
+        return _BEGIN_ANEW
+    if not files:
+        return _BEGIN_ANEW
+    lines = " and ".join(
+        f'{type(optimizer).__name__}\'s by optimizer.load_state_dict(torch.load("{file.name}", '
+        'map_location="cpu"))'
+        for optimizer, file in zip(optimizers, files, strict=True)
+    )
+    return (
+        f"The optimizer's state lies beside them: send it too, and load {lines}. The schedule "
+        f"begins anew, {_PREFER}"
+    )
 
 
 def _write_anywhere(model: Any, path: Path) -> tuple[Path, str]:
