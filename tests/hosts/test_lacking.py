@@ -1,6 +1,7 @@
 """Data that a joiner lacks cost the first host's user one answer."""
 
 import os
+import re
 import time
 
 import pytest
@@ -94,6 +95,19 @@ def test_after_a_yes_the_joiner_gets_the_folder_and_the_ranks_start_again(pc):
     names = [x.name for x in joiner.received.rglob("*") if x.is_file() and x.name[0] != "."]
     assert sorted(names) == ["1.wav", "raw.arrow", "t.py"]
     assert first.output.count("thinwire join tw1") == 1
+
+
+@at_terminal
+def test_a_file_that_rank_0_has_mapped_natively_is_sent_without_a_question(pc):
+    first, joiner = pc("a"), pc("b")
+    mapping = "rows = mmap.mmap(os.open('elbat'[::-1], os.O_RDONLY), 0, access=mmap.ACCESS_READ)"
+    script = re.sub(r"rows = .*", mapping, RANK).replace("rows, flush", "rows[:], flush")
+    first.write({**FILES, "t.py": "import mmap" + script.replace("600 *", "2 *")})
+    joiner.join(first.host("t.py"))
+    joiner.ends_with(0, "has read b'1'")
+    first.ends_with(0, "reads that file too")
+    names = [x.name for x in joiner.received.rglob("*") if x.is_file() and x.name[0] != "."]
+    assert sorted(names) == ["t.py", "table"]
 
 
 HAS_WORK = """

@@ -9,8 +9,13 @@ import random
 import re
 import shutil
 import socket
+import sqlite3
+import subprocess
+import sys
 import threading
 import time
+import types
+from collections import defaultdict
 from pathlib import Path
 
 import msgspec
@@ -18,8 +23,9 @@ import numpy as np
 import pytest
 
 from thinwire._base import clock
+from thinwire._base.system import opened
+from thinwire.hosts._files import changes, disk, hub, sending, spoke, transfers
 from thinwire.hosts._files import folder as launchers
-from thinwire.hosts._files import hub, sending
 from thinwire.hosts._files.bundle import make_bundle
 from thinwire.hosts._files.leftovers import leftovers_in, removed_here
 from thinwire.hosts._files.on_demand import Offers
@@ -49,6 +55,7 @@ class Run:
         self.mailboxes = [Mailbox(str(tmp_path / f"mailbox{host}")) for host in range(3)]
         self.lines = []
         self.ranks = []
+        self.lost = []
         self.stack = stack
 
     def start(self, *arguments, own=None, sends=True, is_users=False, top=None, trains=True):
@@ -63,10 +70,11 @@ class Run:
             for name in bundle.folders:
                 (self.tops[host] / name).mkdir(parents=True, exist_ok=True)
             place = self.tops[host], host, names, self.lines.append, top or str(self.first)
-            self.folders.append(hub.JoinersFolder(*place, self._call))
+            self.folders.append(spoke.JoinersFolder(*place, self._call))
         for host, (folder, mailbox) in enumerate(zip(self.folders, self.mailboxes, strict=True)):
             os.mkdir(mailbox.folder)
-            text = folder.open(mailbox, 3)[requests.SETUP]
+            folder.pids = [os.getpid()]
+            text = folder.open(mailbox, range(host, host + 1))[requests.SETUP]
             self.stack.callback(folder.close)
             self.ranks.append(OneFolder(msgspec.json.decode(text, type=requests.Setup), host))
         self.scripts = self.stack.enter_context(contextlib.ExitStack())
@@ -108,8 +116,27 @@ class Run:
                 results.append(script())
         return results
 
-    def barrier(self):
-        functools.reduce(lambda inner, x: lambda: x.meet(inner), self.ranks, lambda: None)()
+    def barrier(self, is_rare=True):
+        """Without `is_rare`, it is any collective of a step."""
+
+        def around(inner, rank):
+            rank._barriers = requests.Rarity()
+            return lambda: rank._around_meeting(inner, True, is_rare)
+
+        functools.reduce(around, [x for x in self.ranks if x not in self.lost], lambda: None)()
+
+    def lose(self, host):
+        self.lost.append(self.ranks[host])
+        self.hub.drop(host)
+
+    def natively(self, name):
+        """What each host's disk gives a reader that doesn't ask. None for an error."""
+        texts = []
+        for top in self.tops:
+            texts.append(None)
+            with contextlib.suppress(IsADirectoryError, PermissionError):
+                texts[-1] = (top / name).read_text()
+        return texts
 
     def finish(self, *hosts):
         for host in hosts or (1, 2):
@@ -130,23 +157,44 @@ class Run:
 
 @pytest.fixture
 def run(project, tmp_path, monkeypatch):
-    monkeypatch.setattr(launchers, "PIECE", 64)
-    monkeypatch.setattr(launchers, "_AT_REST", 0.0)
+    monkeypatch.setattr(transfers, "PIECE", 64)
+    monkeypatch.setattr(transfers, "_AT_REST", 0.0)
     with contextlib.ExitStack() as stack:
         yield Run(project({"t.py": ""}), tmp_path, stack)
+
+
+@pytest.fixture
+def lazy(monkeypatch):
+    """Each file counts as large, so it travels only when it is used."""
+    monkeypatch.setattr(
+        launchers.Folder, "_may_come_unasked", lambda self, x: x.name in self._rivals
+    )
+
+
+@pytest.fixture(params=["small", "large"])
+def sizes(request):
+    if request.param == "large":
+        request.getfixturevalue("lazy")
+
+
+@pytest.fixture(params=["notified", "scanned"])
+def systems(request, monkeypatch):
+    """Only Linux tells of changes."""
+    if request.param == "scanned":
+        monkeypatch.setattr(opened.kind, "linux_function", lambda _: None)
 
 
 @pytest.fixture
 def trips(monkeypatch):
     """The requests between launchers."""
     kinds = []
-    ask = launchers.Peer.ask
+    ask = changes.Peer.ask
 
     def count(peer, *request):
         kinds.append(request[0])
         return ask(peer, *request)
 
-    monkeypatch.setattr(launchers.Peer, "ask", count)
+    monkeypatch.setattr(changes.Peer, "ask", count)
     return kinds
 
 
@@ -157,37 +205,62 @@ def text_of(name):
 # What the ranks write.
 
 
+SEEDS = int(os.environ.get("FOLDER_SEEDS", 2))
+"""FOLDER_SEEDS=200 draws more."""
+
+
+def play(run, disk, seed, may_be_blind=False):
+    """Make one seed's changes on the hosts and on one disk, and compare what the ranks see."""
+    import drawn_files
+
+    rng = random.Random(seed)
+    disk.mkdir(parents=True)
+    with run(0):
+        os.mkdir(top := Path(str(seed)))
+    for _ in range(10):
+        run.barrier()
+        for rank, step in drawn_files.draw_changes(rng, disk, may_be_blind):
+            step(disk)
+            with run(rank):
+                step(top)
+        run.barrier()
+        for path in disk.rglob("*.txt"):
+            if path.is_file() and not may_be_blind:
+                texts = run.natively(top / path.relative_to(disk))
+                assert set(texts) <= {path.read_text(), None}, (seed, path)
+        for rank, look in drawn_files.draw_looks(rng, disk):
+            with run(rank):
+                seen = look(top)
+            assert seen == look(disk), (seed, rank, look)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("trains", [False, True])
-def test_drawn_changes_look_on_all_hosts_as_on_one_disk(run, tmp_path, trains):
+def test_drawn_changes_look_on_all_hosts_as_on_one_disk(run, tmp_path, systems, sizes, trains):
     pytest.importorskip("safetensors")
     import drawn_files
 
     run.start(trains=trains)
-    for seed in range(int(os.environ.get("FOLDER_SEEDS", 3))):
-        rng = random.Random(seed)
-        (disk := tmp_path / "disk" / str(seed)).mkdir(parents=True)
-        with run(0):
-            os.mkdir(top := Path(str(seed)))
-        for _ in range(10):
-            run.barrier()
-            for rank, step in drawn_files.draw_changes(rng, disk):
-                step(disk)
-                with run(rank):
-                    step(top)
-            run.barrier()
-            for rank, look in drawn_files.draw_looks(rng, disk):
-                with run(rank):
-                    seen = look(top)
-                assert seen == look(disk), (seed, rank, look)
+    for seed in range(SEEDS):
+        play(run, disk := tmp_path / "disk" / str(seed), seed)
     run.finish()
+    assert run.hub.shortfall() == ""
     run.end()
     if trains:  # what a joiner prepares before that replaces only the files that rank 0 reads
-        assert drawn_files.everything(run.first / top) == drawn_files.everything(disk)
+        assert drawn_files.everything(run.first / str(seed)) == drawn_files.everything(disk)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(SEEDS))
+def test_drawn_changes_of_an_unknown_author_look_so_too_or_stop_the_run(run, tmp_path, sizes, seed):
+    pytest.importorskip("safetensors")
+    run.start()
+    with contextlib.suppress(UnavailableError, IsADirectoryError, subprocess.CalledProcessError):
+        play(run, tmp_path / "disk", seed, may_be_blind=True)
 
 
 @pytest.mark.parametrize("writer", [0, 1])
-def test_a_file_that_stays_open_or_mapped_is_current_after_each_collective(run, writer):
+def test_a_file_that_stays_open_or_mapped_is_current_after_each_collective(run, systems, writer):
     run.start()
     with run(writer):
         log = run.scripts.enter_context(Path("log.txt").open("w"))  # noqa: SIM115
@@ -195,8 +268,7 @@ def test_a_file_that_stays_open_or_mapped_is_current_after_each_collective(run, 
     for step in (1, 2, 3):
         print(step, end="", file=log, flush=True)
         values[0] = step
-        os.utime(run.tops[writer] / "values.dat", (step, step))  # as after a file system's tick
-        run.barrier()
+        run.barrier(is_rare=False)
         assert run.on_all(text_of("log.txt")) == ["123"[:step]] * 3
         assert run.on_all(lambda: np.fromfile("values.dat", np.uint8)[0]) == [step] * 3
 
@@ -204,7 +276,7 @@ def test_a_file_that_stays_open_or_mapped_is_current_after_each_collective(run, 
 def test_logs_that_no_other_host_reads_and_files_that_none_changes_cost_no_request(run, trips):
     run.start(own={"data/train.bin": "1"})
     for step in range(30):
-        if step == 3:
+        if step == 25:  # the first few travel
             trips.clear()
         for rank in range(3):
             with run(rank):
@@ -214,18 +286,16 @@ def test_logs_that_no_other_host_reads_and_files_that_none_changes_cost_no_reque
                         file.write(str(rank))
                 assert not os.path.exists(f"labels/{step}.txt")
                 assert not rank or Path("data/train.bin").read_text() == "1"
-        run.barrier()
+        run.barrier(is_rare=False)
     assert trips == []
     run.finish()
     run.end()
     texts = [(run.first / name).read_text() for name in ("state2.json", "log1.txt", "common.txt")]
-    assert texts == ["29", "1" * 30, "0" * 30]
-    assert re.match(
-        "common.txt was written on several machines. . has its version in", run.lines[0]
-    )
+    assert texts[:2] == ["29", "1" * 30]
+    assert (sorted(texts[2]), run.lines) == (sorted("012" * 30), [])
 
 
-def test_many_rewritten_samples_come_in_few_requests(run, trips):
+def test_many_rewritten_samples_come_in_few_requests(run, sizes, trips):
     names = [f"labels/{number}.txt" for number in range(60)]
     run.start(own=dict.fromkeys(names, "0"))
     with run(0):
@@ -234,6 +304,15 @@ def test_many_rewritten_samples_come_in_few_requests(run, trips):
     with run(1):
         assert {Path(name).read_text() for name in names} == {"10"}
     assert trips.count("describe") < 12
+
+
+def test_what_travels_unasked_is_limited_by_the_links_speed(run):
+    run.start()
+    run.folders[1]._rate = 500 / transfers.QUICK
+    with run(0):
+        write(".", {f"{size}.txt": "1" * size for size in (100, 300, 400)})
+    run.barrier()
+    assert [(run.joiner / f"{size}.txt").is_file() for size in (100, 300, 400)] == [1, 1, 0]
 
 
 def test_hosts_that_each_build_a_cache_keep_their_own(run):
@@ -261,7 +340,7 @@ def test_a_collective_does_not_show_what_a_faster_host_has_made_after_it(run):
     assert (run.joiner / "experiment").is_dir()
 
 
-def test_each_host_may_save_rename_and_remove_its_own_checkpoints(run):
+def test_each_host_may_save_rename_and_remove_its_own_checkpoints(run, systems):
     run.start()
     for epoch in (1, 2):
         for rank in range(3):
@@ -286,18 +365,19 @@ def test_a_script_may_wait_for_a_file_in_place_of_a_collective(run, trains):
         assert any(os.path.exists("done") for _ in range(1 if trains else 10))
 
 
-def test_a_file_that_changes_on_its_way_arrives_in_one_version(run, monkeypatch):
+def test_a_file_that_changes_on_its_way_arrives_in_one_version(run, lazy, monkeypatch):
     run.start()
     with run(1):
         Path("part.txt").write_text("a" * 200)
     run.barrier()
     piece = launchers.Folder.piece
 
-    def rewriting(folder, name, offset):
-        (run.joiner / name).write_text("b" * 200)
-        return piece(folder, name, offset)
+    def rewriting(folder, owner, name, offset):
+        if not rewritten:
+            rewritten.append((run.joiner / name).write_text("b" * 200))
+        return piece(folder, owner, name, offset)
 
-    monkeypatch.setattr(run.folders[1], "_lent", {})
+    rewritten = []
     monkeypatch.setattr(launchers.Folder, "_ask_about", lambda _, __, kind, *x: (
         rewriting(run.folders[1], *x) if kind == "piece" else run.hub._ask_owner(1, kind, *x)
     ))  # fmt: skip
@@ -305,7 +385,7 @@ def test_a_file_that_changes_on_its_way_arrives_in_one_version(run, monkeypatch)
         assert Path("part.txt").read_text() == "b" * 200
 
 
-def test_a_joiner_that_is_done_has_handed_its_results_to_late_readers(run):
+def test_a_joiner_that_is_done_has_handed_its_results_to_late_readers(run, sizes):
     write(run.first, {"score1.txt": "of the last run"})
     run.start()
     with run(1):
@@ -316,10 +396,11 @@ def test_a_joiner_that_is_done_has_handed_its_results_to_late_readers(run):
     for rank in (0, 2):
         with run(rank):
             assert Path("score1.txt").read_text() == "new"
-    assert run.end(0) == ["score1.txt"]
+    assert [(run.first / x).read_text() for x in run.end(0)] == ["of the last run", "new"]
+    assert run.folders[1].only_here == []
 
 
-def test_a_lost_joiners_file_is_named_and_its_older_version_is_never_read(run):
+def test_a_lost_joiners_file_is_named_and_its_older_version_is_never_read(run, lazy):
     write(run.first, {"out/part1.txt": "of the last run"})
     run.start()
     with run(1):
@@ -330,7 +411,7 @@ def test_a_lost_joiners_file_is_named_and_its_older_version_is_never_read(run):
         Path("out/part1.txt").read_text()
     (aside,) = run.end(0)
     assert (run.first / aside).read_text() == "of the last run"
-    assert f"out/more1.txt, out/part1.txt. b has its version in {run.joiner}" in run.lines[0]
+    assert f"out/more1.txt, out/part1.txt. b has its version in {run.joiner}" in run.lines[1]
 
 
 @pytest.mark.parametrize("trains", [False, True])
@@ -397,7 +478,9 @@ def test_the_first_hosts_log_names_each_file_that_travels(run, monkeypatch, limi
     assert "received 1f3a9c1e77b24d05f3a9c1e77.bin, 1 B, from b" in records
 
 
-def test_a_file_for_which_the_disk_has_no_room_is_there_and_stops_its_reader(run, monkeypatch):
+def test_a_file_for_which_the_disk_has_no_room_is_there_and_stops_its_reader(
+    run, lazy, monkeypatch
+):
     def full(*_):
         raise OSError("No space left on device")
 
@@ -410,31 +493,36 @@ def test_a_file_for_which_the_disk_has_no_room_is_there_and_stops_its_reader(run
         assert os.path.exists("part.txt")
         with pytest.raises(UnavailableError, match=r"part\.txt from b: No space"):
             Path("part.txt").read_text()
+    run.finish()
+    assert re.search(rf"part\.txt from b: No space.* in {run.joiner}", run.hub.shortfall())
+    assert run.folders[1].only_here == ["part.txt"]
 
 
-def test_lines_that_a_joiner_appends_to_a_file_that_it_lacks_replace_nothing(run):
+def test_lines_that_a_joiner_appends_to_a_file_that_it_lacks_go_behind_the_older_ones(run):
     write(run.first, {"scores1.txt": "old\n"})
     run.start()
     with run(1), open("scores1.txt", "a") as file:
         file.write("new\n")
     run.barrier()
-    with run(0), pytest.raises(UnavailableError, match=r"--send scores1\.txt"):
+    with run(1), pytest.raises(UnavailableError, match="nothing shows"):
         Path("scores1.txt").read_text()
+    assert run.on_all(text_of("scores1.txt")) == ["old\nnew\n"] * 3
     run.finish()
     run.end()
-    assert (run.first / "scores1.txt").read_text() == "old\n"
+    assert (run.first / "scores1.txt").read_text() == "old\nnew\n"
 
 
 def test_what_a_joiner_prepares_before_the_training_destroys_nothing_on_the_first_host(run):
     write(run.first, {"data/read.txt": "mine", "data/unread.txt": "mine", "data/other.txt": "mine"})
     run.start(trains=False)
     with run(1):
-        os.mkdir("data")
+        os.makedirs("data", exist_ok=True)
         shutil.rmtree("data")
         write("data", {"read.txt": "theirs", "unread.txt": "theirs"})
     run.barrier()
     with run(0):
         assert Path("data/read.txt").read_text() == "theirs"
+    run.train()
     run.finish()
     assert sorted((run.first / x).read_text() for x in run.end(0)) == [*["mine"] * 3, "theirs"]
 
@@ -492,14 +580,14 @@ def test_a_joiner_that_works_in_the_first_hosts_very_folder_changes_nothing_agai
     assert run.lines == []
 
 
-def test_the_wait_for_a_file_is_no_part_of_a_step(run, monkeypatch):
+def test_the_wait_for_a_file_is_no_part_of_a_step(run, lazy, monkeypatch):
     """On a slow link, `auto` would take the joiner for slower."""
     elapsed = [0]
     describe = launchers.Folder._version
 
-    def slowly(*arguments):
+    def slowly(*arguments, **options):
         elapsed[0] += 10**9
-        return describe(*arguments)
+        return describe(*arguments, **options)
 
     run.start()
     with run(0):
@@ -532,7 +620,383 @@ def test_shutil_still_copies_a_files_status(run):
         assert os.stat("b.txt").st_mtime == 1
 
 
+# What native code, other programs and users do.
+
+
+@pytest.mark.parametrize("writer", [0, 1])
+def test_a_small_file_that_no_call_shows_is_on_all_disks_after_a_barrier(run, systems, writer):
+    write(run.first, {"t.py": "table.to_parquet(f'part{rank}.parquet')"})
+    run.start()
+    for text in ("one", "two"):  # of one size, and maybe of one time
+        write(run.tops[writer], {"part0.parquet": text})
+        os.utime(run.tops[writer] / "part0.parquet", (len(text), ord(text[0])))
+        run.barrier()
+        assert run.natively("part0.parquet") == [text] * 3
+
+
+def test_a_notification_is_enough_for_any_collective_and_a_quiet_disk_costs_no_request(run):
+    run.start()
+    run.barrier()
+    if not run.hub._own.disk.is_notified:
+        pytest.skip("this system gives no notifications")
+    write(run.joiner, {"out/trace.json": "1"})
+    run.barrier(is_rare=False)
+    assert run.natively("out/trace.json") == ["1"] * 3
+    run.barrier(is_rare=False)
+    for rank in run.ranks:
+        rank._ask = None
+    run.barrier(is_rare=False)
+
+
+def test_the_last_comparison_finds_what_no_notification_has_told(run, monkeypatch):
+    run.start(own={"out/old.txt": ""})
+    monkeypatch.setattr(run.folders[1]._own.disk.notifications, "_folders", defaultdict(str))
+    write(run.joiner, {"out/trace.json": "1"})
+    run.finish()
+    assert (run.first / "out/trace.json").read_text() == "1"
+
+
+def test_more_changes_than_the_system_queues_are_all_found(tmp_path):
+    watcher = disk.Disk([str(tmp_path)])
+    watcher.follow(str(tmp_path))
+    for number in range(9000):  # each is made and closed
+        os.close(os.open(tmp_path / str(number), os.O_CREAT | os.O_WRONLY))
+    with contextlib.closing(watcher.notifications):
+        assert len(watcher.changes(watcher.scan() if not watcher.is_notified else ())) == 9000
+
+
+def test_no_reader_takes_a_large_files_stand_in_for_content(run, lazy):
+    pandas = pytest.importorskip("pandas")
+    pytest.importorskip("pyarrow")
+    run.start()
+    for rank in (0, 1):
+        with run(rank):
+            os.makedirs("parts", exist_ok=True)
+            pandas.DataFrame({"row": [rank]}).to_parquet(f"parts/{rank}.parquet")
+    run.barrier()
+    with pytest.raises(Exception, match=r"1\.parquet") as failure:
+        pandas.read_parquet(run.first / "parts")
+    assert run.hub.advice_on(str(failure.value)).startswith("parts/1.parquet hadn't come from b")
+    with pytest.raises(sqlite3.OperationalError):
+        sqlite3.connect(run.first / "parts/1.parquet").execute("select * from sqlite_master")
+    with run(0):
+        assert [(x.is_file(), x.is_dir()) for x in os.scandir("parts")] == [(True, False)] * 2
+        assert pandas.read_parquet("parts/1.parquet")["row"].tolist() == [1]
+
+
+def test_windows_copy_fetches_its_source_and_counts_as_the_scripts(run, lazy, monkeypatch):
+    def copy(source, target, flags):
+        descriptor = plain_open(source, os.O_RDONLY)
+        os.write(plain_open(target, os.O_WRONLY | os.O_CREAT), os.read(descriptor, 9))
+
+    plain_open = os.open
+    winapi = sys.modules.get("_winapi") or types.ModuleType("_winapi")
+    monkeypatch.setattr(winapi, "CopyFile2", copy, raising=False)
+    monkeypatch.setitem(sys.modules, "_winapi", winapi)
+    run.start()
+    with run(1):
+        Path("last.pt").write_text("1")
+    run.barrier()
+    with run(0):
+        winapi.CopyFile2("last.pt", "best.pt", 0)
+    run.barrier()
+    with run(2):
+        assert Path("best.pt").read_text() == "1"
+
+
+@pytest.mark.skipif(os.name != "posix", reason="it needs a shell")
+def test_another_program_gets_the_large_files_that_its_command_names(run, lazy):
+    run.start()
+    with run(0):
+        os.system("mkdir out; echo a > out/1.txt; echo b > out/2.txt")
+    run.barrier()
+    with run(1):
+        assert subprocess.check_output("cat out/*.txt", shell=True) == b"a\nb\n"
+
+
+@pytest.mark.skipif(os.name != "posix", reason="it needs a shell")
+@pytest.mark.parametrize("line", ["echo new > new; mv new part", "mv part elsewhere"])
+def test_a_program_that_takes_a_stand_in_for_a_folder_stops_the_run(run, lazy, systems, line):
+    run.start()
+    with run(0):
+        Path("part").write_text("old")
+    run.barrier()
+    subprocess.run(line, shell=True, cwd=run.joiner, check=True)
+    with pytest.raises(UnavailableError, match="before that file had come"):
+        run.barrier()
+
+
+@pytest.mark.parametrize("size", [4, disk.MAX_HASHED + 1])
+@pytest.mark.parametrize("writer", [0, 1])
+def test_a_ranks_mapping_shows_what_another_host_writes_to_its_own(
+    run, sizes, monkeypatch, writer, size
+):
+    monkeypatch.setattr(transfers, "PIECE", 1 << 20)
+    run.start()
+    with run(writer):
+        labels = np.memmap("labels.dat", np.uint8, "w+", shape=size)
+    run.barrier()
+    theirs = run.on_all(lambda: np.memmap("labels.dat", np.uint8, "r"))
+    for label in (1, 2, 3):
+        labels[-1] = label
+        run.barrier()
+        assert [mapping[-1] for mapping in theirs] == [label] * 3
+
+
+def test_a_file_that_is_replaced_by_a_rename_stays_the_old_one_for_its_holder(run):
+    run.start()
+    for text in ("old", "new"):
+        with run(0):
+            os.replace(Path("tmp").write_text(text) and "tmp", "data.txt")
+        run.barrier()
+        if text == "old":
+            file = run.scripts.enter_context((run.joiner / "data.txt").open())
+    assert (file.read(), run.natively("data.txt")) == ("old", ["new"] * 3)
+
+
+def test_a_held_file_that_cant_be_brought_up_to_date_stops_the_run(run):
+    run.start()
+    with run(0):
+        np.save("rows.npy", np.zeros(2))
+    run.barrier()
+    mappings = run.on_all(lambda: np.load("rows.npy", mmap_mode="r+"))
+    mappings[0][0] = mappings[1][1] = 1
+    with pytest.raises(UnavailableError, match=r"rows\.npy was written on a and b"):
+        run.barrier()
+
+
+@pytest.mark.parametrize("name", ["diary.txt", "sent.txt", "out/diary.txt", ".notes", "t.py"])
+def test_what_the_first_hosts_user_writes_meanwhile_is_not_sent(run, systems, name):
+    write(run.first, {"sent.txt": "sent", "t.py": f"open({name!r})" * (name != "t.py")})
+    run.start("sent.txt", own={"sent.txt": "sent", "t.py": "code"})
+    with run(0):
+        os.mkdir("out")
+    write(run.first, {name: "private"})
+    run.barrier()
+    with run(1), contextlib.suppress(UnavailableError, FileNotFoundError):
+        assert Path(name).read_text() == "code"
+    assert not any(x.is_file() and "private" in x.read_text() for x in run.joiner.rglob("*"))
+    assert (run.joiner / "t.py").read_text() == "code"
+
+
+def test_a_file_of_an_unknown_author_goes_once_rank_0_has_read_or_mapped_it(run):
+    write(run.first, {"best.txt": "old", "older.bin": "mapped"})
+    run.start("best.txt", own={"best.txt": "old"})
+    write(run.first, {"best.txt": "new"})
+    run.barrier()
+    assert run.natively("best.txt") == ["new", None, None]
+    assert run.on_all(text_of("best.txt")) == ["new"] * 3
+    mapping = np.memmap(run.first / "older.bin", mode="r")
+    with run(1):
+        assert Path("older.bin").read_bytes() == bytes(mapping)
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_cleaning_a_joiners_folder_removes_nothing_on_the_first_host(run, systems, is_lost):
+    write(run.first, {"data/a.txt": "original"})
+    run.start("data", own={"data/a.txt": "original"})
+    for rank in (0, 1):
+        with run(rank):
+            Path(f"score{rank}.txt").write_text(f"of {rank}")
+    run.barrier()
+    shutil.rmtree(run.joiner)
+    run.folders[1].flush(is_rare=True)
+    if is_lost:
+        run.lose(1)
+    run.barrier()
+    with run(0), contextlib.nullcontext() if is_lost else pytest.raises(UnavailableError):
+        assert Path("data/a.txt").read_text() == "original"
+    run.finish(2)
+    files = run.end(0)
+    assert [(run.first / x).read_text() for x in files] == ["of 1", "original", "of 0"]
+    assert files[1:] == ["data/a.txt", "score0.txt"]
+
+
+def test_a_lost_joiners_file_counts_as_old_after_the_next_collective(run):
+    run.start()
+    with run(1):
+        Path("statistics1.txt").write_text("epoch 1")
+    run.barrier()
+    run.lose(1)
+    with run(0):
+        assert Path("statistics1.txt").read_text() == "epoch 1"
+    run.barrier()
+    for rank in (0, 2):
+        with run(rank), pytest.raises(UnavailableError, match="b is gone"):
+            Path("statistics1.txt").read_text()
+    assert run.natively("statistics1.txt")[0] is None
+    assert run.end(0) == ["statistics1.txt"]
+
+
+# What several hosts write.
+
+
+@pytest.mark.parametrize("is_rare", [False, True])
+@pytest.mark.parametrize("header", [None, 0, 1, "all"])
+@pytest.mark.parametrize("keeps_open", [False, True])
+def test_all_that_hosts_append_to_one_file_arrives_in_one_order(run, keeps_open, header, is_rare):
+    def opened_log():
+        return run.scripts.enter_context(open("log.txt", "a"))
+
+    run.start()
+    for rank in range(3):
+        with run(rank):
+            if header in (rank, "all"):
+                Path("log.txt").write_text("header\n")
+    files = run.on_all(opened_log) if keeps_open else None
+    rng = random.Random(0)
+    lines = [] if header is None else ["header"]
+    for step in range(30):
+        for rank in rng.sample(range(3), rng.randint(1, 3)):
+            lines.append(f"{step}-{rank}" if step % 2 else "same")
+            with run(rank), contextlib.nullcontext(files[rank]) if files else opened_log() as file:
+                print(lines[-1], file=file, flush=True)
+        run.barrier(is_rare)
+        if step % 9 == 0:
+            texts = run.on_all(text_of("log.txt"))
+            assert (len(set(texts)), sorted(texts[0].split())) == (1, sorted(lines)), step
+    run.finish()
+    run.end()
+    assert sorted((run.first / "log.txt").read_text().split()) == sorted(lines)
+    assert (run.lines, run.hub.shortfall(), run.folders[1].only_here) == ([], "", [])
+
+
+def test_what_native_code_appends_on_several_hosts_arrives_too(run):
+    run.start()
+    with run(0):
+        Path("rows.csv").write_text("header\n")
+    run.barrier()
+    for rank, top in enumerate(run.tops):
+        with (top / "rows.csv").open("a") as file:
+            print(rank, file=file)
+    run.barrier()
+    assert run.natively("rows.csv") == ["header\n0\n1\n2\n"] * 3
+
+
+def test_a_line_that_is_appended_while_a_file_is_brought_up_to_date_stays(tmp_path):
+    write(tmp_path, {"log": "old own late", "new": "old other own"})
+    disk.overwrite(tmp_path / "log", tmp_path / "new", len("old own"))
+    assert (tmp_path / "log").read_text() == "old other own late"
+
+
+@pytest.mark.parametrize("are_equal", [False, True])
+def test_a_file_whose_rows_several_hosts_fill_stops_its_reader_and_keeps_all_versions(
+    run, are_equal
+):
+    run.start()
+    with run(0):
+        np.save("rows.npy", np.zeros(2, int))
+    run.barrier()
+    for rank in (0, 1):
+        with run(rank):
+            np.load("rows.npy", mmap_mode="r+")[0 if are_equal else rank] = 1
+    run.barrier()
+    for rank in range(3):
+        with (
+            run(rank),
+            contextlib.nullcontext()
+            if are_equal
+            else pytest.raises(UnavailableError, match=r"rows\.npy"),
+        ):
+            assert np.load("rows.npy").tolist() == [1, 0]
+        assert (run.tops[rank] / "rows.npy").is_file() == are_equal
+    run.finish()
+    assert ("rows.npy" in run.hub.shortfall()) != are_equal
+    assert run.folders[1].only_here == ["rows.npy"] * (not are_equal)
+    run.end()
+    assert [np.load(x / "rows.npy").tolist() for x in run.tops[:2]] == [
+        [1, 0],
+        [1, 0] if are_equal else [0, 1],
+    ]
+
+
+def test_a_third_hosts_older_copy_does_not_make_equal_edits_differ(run):
+    run.start()
+    with run(0):
+        np.save("rows.npy", np.zeros(2, int))
+    run.barrier()
+    for top in run.tops[:2]:
+        np.load(top / "rows.npy", mmap_mode="r+")[0] = 1
+    run.folders[2]._contest(changes.Change("rows.npy", "file", 1, 1, how="edit"))  # heard first
+    run.barrier()
+    assert run.on_all(lambda: np.load("rows.npy").tolist()) == [[1, 0]] * 3
+
+
+def test_of_whole_versions_each_writer_reads_its_own_and_no_other_host_reads_one(run):
+    run.start()
+    for rank in (0, 1):
+        with run(rank):
+            np.savez("model.npz", rank=rank)
+    run.barrier()
+    for rank in (0, 1):
+        with run(rank), np.load("model.npz") as model:
+            assert model["rank"] == rank
+    with run(2), pytest.raises(UnavailableError, match="written on a and b"):
+        np.load("model.npz")
+    run.finish()
+    assert (run.hub.shortfall(), run.folders[1].only_here) == ("", ["model.npz"])
+    run.end()
+    assert run.lines == [
+        f"model.npz was written on several machines. b has its version in {run.joiner}"
+    ]
+
+
 # The files from before the run.
+
+
+def _by_mkdir():
+    for number in range(1, 9):
+        with contextlib.suppress(FileExistsError):
+            Path(f"runs/exp{number}").mkdir(parents=True)
+            return number
+
+
+@pytest.mark.parametrize(
+    "next_free",
+    [
+        lambda: next(n for n in range(1, 9) if not os.path.exists(f"runs/exp{n}")),
+        lambda: next(n for n in range(1, 9) if not Path(f"runs/exp{n}/scores.csv").is_file()),
+        lambda: len(glob.glob("runs/exp*")) + 1,
+        lambda: len(os.listdir("runs")) + 1,
+        _by_mkdir,
+    ],
+)
+def test_a_joiner_gets_a_true_answer_to_what_exists_but_no_content(run, next_free):
+    write(run.first, {f"runs/exp{number}/scores.csv": "yesterday" for number in (1, 2)})
+    run.start(trains=False)
+    assert run.on_all(next_free) == [3, 3, 3]
+    assert run.end() == []
+
+
+def test_a_folder_that_a_joiner_only_knows_of_does_not_pass_for_an_empty_one(run):
+    write(run.first, {"parts/0.csv": "1"})
+    run.start()
+    with run(1):
+        assert os.path.isdir("parts")
+        with pytest.raises(UnavailableError, match="parts"):
+            os.listdir("parts")
+    assert (run.joiner / "parts" / requests.FOLDER_NOTE).is_file()
+    assert run.advice.endswith("--send parts")
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+@pytest.mark.parametrize("has_read", [False, True])
+def test_a_joiner_replaces_no_file_from_before_the_run_without_keeping_it(
+    run, sizes, has_read, is_restarted
+):
+    write(run.first, {"scores.csv": "yesterday"})
+    run.start()
+    if has_read:
+        run.on_all(text_of("scores.csv"))
+    for text in ("today", "later"):
+        with run(1):
+            write(".", {"scores.csv": text, "new.csv": text})
+        run.barrier()
+    run.finish()
+    run.hub.close(discard=is_restarted)
+    texts = [(run.first / name).read_text() for name in run.end(0)]
+    assert texts == ["yesterday", *["later"] * 2 * (not is_restarted)]
+    assert ["b has changed scores.csv" in line for line in run.lines] == [True]
 
 
 @pytest.mark.parametrize(
@@ -652,7 +1116,10 @@ def test_one_sample_that_rank_0_has_read_does_not_pass_for_the_data_set(run):
     with run(0):
         Path(glob.glob("clips/*")[0]).read_text()
     with run(1):
-        assert glob.glob("clips/*") == []
+        clips = glob.glob("clips/*")
+        assert len(clips) == 5
+        with pytest.raises(UnavailableError, match="nothing shows"):
+            [Path(clip).read_text() for clip in clips]
     assert run.advice.endswith("start the run with --send clips")
 
 
@@ -671,12 +1138,13 @@ def test_a_joiner_gets_no_file_only_by_asking_and_the_advice_names_it(run, name)
     run.start()
     with run(1):
         assert os.listdir() == [RECEIVED]
-        for unsent in (name, "nowhere.txt"):
-            with pytest.raises(FileNotFoundError):
-                Path(unsent).read_text()
+        with pytest.raises(FileNotFoundError):
+            Path("nowhere.txt").read_text()
+        with pytest.raises(UnavailableError, match=name):
+            Path(name).read_text()
     assert run.advice.endswith(f"start the run with --send {name}")
-    assert run.hub.describe([(name, "")], False, 1)[0].refusal
-    assert run.hub.piece(name, 0) == b""
+    assert run.hub.describe(0, [(name, "")], False, None, 1)[0].refusal
+    assert run.hub.piece(0, name, 0) == b""
 
 
 @pytest.mark.parametrize("name", ["kaggle.json", "out/login.yaml", ".env", ".notes", "link/x.txt"])
@@ -720,7 +1188,8 @@ def test_a_joiner_writes_nothing_outside_the_project_and_reads_nothing_by_a_link
         os.symlink("diary.txt", "alias.txt")
     run.barrier()
     run.hub.hear([[name, "file", 1, 0, True] for name in ("../x", "/x", "up/x", ".git/x")])
-    assert b"private" not in msgspec.msgpack.encode(run.hub.describe([("alias.txt", "")], False, 1))
+    versions = run.hub.describe(0, [("alias.txt", "")], False, None, 1)
+    assert b"private" not in msgspec.msgpack.encode(versions)
     with run(0), pytest.raises(UnavailableError, match="outside the project"):
         Path("../far/out/keep.txt").read_text()
     run.finish()
@@ -745,7 +1214,7 @@ def test_no_send_holds_and_a_stale_file_stops_its_reader(run):
         assert Path("part2.txt").read_text() == "2"
     with run(1), pytest.raises(UnavailableError, match=r"best\.pt from a: --no-send"):
         Path("best.pt").read_text()
-    assert run.end() == ["best.pt"]
+    assert run.end() == ["best.pt", "part2.txt"]
 
 
 def test_a_users_own_folder_gets_only_what_the_training_writes_and_loses_nothing(run):

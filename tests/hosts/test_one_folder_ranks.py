@@ -63,12 +63,14 @@ def test_drawn_changes_look_on_three_hosts_as_on_one_disk(pc):
 
 WORKERS = f"""
 from pathlib import Path
+from os import stat  # a fork server does this before its workers begin
 
 class Labels:
     def __len__(self):
         return 2
 
     def __getitem__(self, index):
+        assert hasattr(stat, "__wrapped__")
         return int(Path(f"labels/{{index}}.txt").read_text())
 
 if __name__ == "__main__":
@@ -104,6 +106,39 @@ def test_workers_read_rewritten_labels_and_a_late_reader_this_runs_part_also_wit
     a.ends_with(0, "total 3\n")
     for epoch in range(6):
         assert f"epoch {epoch} has tensor([{epoch}, {epoch}])" in b.output
+
+
+NATIVE = f"""{START}
+import numpy, pandas
+with torch.profiler.profile() as profile:
+    train()
+profile.export_chrome_trace(f"trace{{rank}}.json")
+os.makedirs("parts", exist_ok=True)
+pandas.DataFrame(dict(row=range(rank, 100, 2))).to_parquet(f"parts/{{rank}}.parquet")
+if rank == 0:
+    numpy.save("rows.npy", numpy.zeros(2))
+dist.barrier()
+print("read", len(pandas.read_parquet("parts")), "rows")
+rows = numpy.load("rows.npy", mmap_mode="r+")
+dist.barrier()
+rows[rank] = "torn" in sys.argv
+del rows
+dist.barrier()
+"""
+
+
+@pytest.mark.parametrize("is_torn", [False, True])
+def test_native_files_arrive_and_a_result_that_cant_fails_the_run_on_both_hosts(pc, is_torn):
+    pytest.importorskip("pyarrow")
+    a, b = pc("a", torch=True), pc("b", torch=True)
+    a.write({"t.py": NATIVE})
+    b.join(a.host("--method", "ssgd", "t.py", *["torn"] * is_torn))
+    for machine in (a, b):
+        machine.ends_with(int(is_torn), "read 100 rows")
+        assert ("rows.npy was written on" in machine.output) == is_torn
+    assert (a.folder / "trace1.json").stat().st_size
+    assert ("You may delete" in b.output) != is_torn
+    assert ("only this machine has its version of rows.npy" in b.output) == is_torn
 
 
 SHARDS = f"""{START}

@@ -18,7 +18,7 @@ import re
 import shlex
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from thinwire._base.importing import when_imported
@@ -209,11 +209,11 @@ def _accesses(event: str, arguments: tuple[Any, ...]) -> Iterator[Access]:
         case "os.rmdir", (path, -1) if not os.listdir(path):
             yield Access(Kind.REMOVE, name(path))
         case "os.system", (command,):
-            yield from _named_in([command], None)
+            yield from named_in([command], None)
         case "subprocess.Popen", (_, command, folder, _):
-            yield from _named_in(command if isinstance(command, list) else [command], folder)
+            yield from named_in(command if isinstance(command, list) else [command], folder)
         case "os.posix_spawn" | "os.spawn", (*_, command, _):
-            yield from _named_in(command, None)
+            yield from named_in(command, None)
 
 
 def _kind_of_opening(flags: int) -> Kind:
@@ -224,14 +224,14 @@ def _kind_of_opening(flags: int) -> Kind:
     return Kind.EXTEND if flags & (os.O_APPEND | os.O_EXCL) else Kind.MAY_WRITE
 
 
-def _named_in(command: list[Any], folder: Any) -> Iterator[Access]:
-    """Each word may be a path, also inside a shell's line, or after `--flag=` or `>`."""
+def named_in(command: Sequence[Any], folder: Any) -> Iterator[Access]:
+    """Each word may be a path, also inside a shell's line or in code, or after `--flag=`."""
     arguments = [os.fsdecode(argument) for argument in command]
     words = list(arguments)
     for argument in arguments:
         with contextlib.suppress(ValueError):  # an open quote
             words += shlex.split(argument)
-    words += [part for word in words for part in re.split("[=>;&]", word)]
+    words += [part for word in words for part in re.split(r"""[=<>;&|'"(),]""", word)]
     line = " ".join(arguments)
     for word in list(dict.fromkeys(filter(None, words)))[:_MOST_WORDS]:
         path = os.path.join(os.fsdecode(folder or ""), os.path.expanduser(word))

@@ -69,9 +69,10 @@ _TYPED = "to keep the user's answers out of the log"
 _STEP_WRITES = "to notice what a joiner's pass or an evaluation's step writes"
 _PAUSES = "to leave pauses out of all deadlines and speeds"
 _OWN_GPU = "to keep TrainingArguments from opening another rank's GPU"
+_OF_COMMAND = "to fetch the files that another program is given"
 _FETCHED = "to fetch the file that the script opens"
-_ANNOUNCED = "to tell the other hosts of a change"
-_ONE_FOLDER = "to fetch the file that the script reads, and tell of one that it writes"
+_ANNOUNCED = "to show that the script, and not its user, changes a path"
+_ONE_FOLDER = "to fetch the file that the script reads, and to show which one it writes"
 _OWN_RANKS = "to run the workers that a program starts as the run's ranks"
 _ONE_MACHINE = "to notice a program for one machine, and to show it one"
 _GPU_NUMBERS = "to give a rank its own GPU under the number of its rank"
@@ -401,11 +402,16 @@ register(
     Row("os", "open", _ONE_FOLDER),
     Row("tarfile", "bltn_open", _ONE_FOLDER, "skip"),
     Row("bz2", "_builtin_open", _ONE_FOLDER, "skip"),
+    Row("shutil", "rmtree", _ANNOUNCED),
+    Row("_winapi", "CopyFile2", _ONE_FOLDER, "skip"),
+    Row("os", "system", _OF_COMMAND),
+    Row("subprocess.Popen", "__init__", _OF_COMMAND),
     Row("torch.jit", "load", _FETCHED, "skip"),
     Row("torch", "from_file", _FETCHED, "skip"),
     Row("safetensors", "safe_open", _FETCHED, "skip"),
     Row("cv2", "imread", _FETCHED, "skip"),
     Row("multiprocessing.spawn", "get_preparation_data", "to follow a spawned worker's files"),
+    Row("multiprocessing.util", "spawnv_passfds", "to follow a fork server's files", "skip"),
     Row("torch.distributed", COLLECTIVES, "to let all hosts hear of changed files first", "skip"),
 )
 register(

@@ -250,6 +250,7 @@ class _Joiners:
         self._lacking: Lacking | None = None
         self._agreed: list[Path] = []
         self._asked: set[Path] = set()
+        self._used_here: list[Path] = []
         self.store: Any = None
         self.folders: list[FirstHostsFolder] = []
 
@@ -437,8 +438,11 @@ class _Joiners:
         paths = self._lacking.note_error(error)
         channels = [channel] if channel else self.channels()
         takes_files = not all(self._places[joiner].has_script for joiner in channels)
-        if not (takes_files and has_terminal()) or self.store.check([HAS_WORK]):
+        if not takes_files or self.store.check([HAS_WORK]):
             return []
+        self._used_here = [x for x in self.folders[-1].held_with(paths) if x not in self._asked]
+        if self._used_here or not has_terminal():
+            return self._used_here
         if may_guess and not paths:
             paths = self._lacking.offers.missed()
         return [place for place in self._lacking.data_sets(paths) if place not in self._asked]
@@ -451,7 +455,10 @@ class _Joiners:
         """Say why, and have the joiners end their ranks."""
         if setback.lacking:
             error = without_advice(setback.error)
-            self._tell(f"{error}. The user of {self._lobby.name} is asked to send further files")
+            outcome = f"The user of {self._lobby.name} is asked to send further files"
+            if self._used_here:
+                outcome = f"The script on {self._lobby.name} reads that file too"
+            self._tell(f"{error}. {outcome}")
         elif setback.fallback is not None:
             self._tell(setback.fallback.announcement())
         for channel in self.channels():
@@ -488,10 +495,10 @@ class _Joiners:
         return starts[0]
 
     def _offer_more(self, places: Sequence[Path]) -> bool:
-        """Ask the user, and after a yes list the files anew. Blocks."""
+        """Ask the user, unless rank 0 uses these too. After a yes, list the files anew. Blocks."""
         assert self._lacking is not None
         self._asked.update(places)
-        if not self._lacking.ask(places):
+        if not self._used_here and not self._lacking.ask(places):
             return False
         self._agreed += filter(os.path.lexists, places)
         earlier = self.bundle

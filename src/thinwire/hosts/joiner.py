@@ -22,8 +22,8 @@ from thinwire._base.system.sockets import keep_alive
 from thinwire.errors import InputError
 from thinwire.hosts._cards import one_card
 from thinwire.hosts._channel import Channel
-from thinwire.hosts._files.hub import JoinersFolder
 from thinwire.hosts._files.sending import host_name
+from thinwire.hosts._files.spoke import JoinersFolder
 from thinwire.hosts._meeting.entering import Entrance
 from thinwire.hosts._meeting.ports import open_listener, rank_ports, span
 from thinwire.hosts._meeting.staying import pair, stay
@@ -120,14 +120,17 @@ def _join_once(request: Joining, name: str, invitation: Invitation) -> None:
             ready = readiness(request.processes)
             with compiling_ahead(), contextlib.closing(enter()) as entrance:
                 has_ended_well = False
+                folders: list[JoinersFolder] = []
                 try:
-                    _run_ranks(entrance, ready, name)
+                    _run_ranks(entrance, ready, name, folders)
                     has_ended_well = True
                 finally:
-                    entrance.receiver.tell_what_stays(may_be_resumed=not has_ended_well)
+                    only_here = folders[-1].only_here if folders else []
+                    entrance.receiver.tell_what_stays(not has_ended_well, only_here)
 
 
-def _run_ranks(entrance: Entrance, ready: Ready, name: str) -> None:
+def _run_ranks(entrance: Entrance, ready: Ready, name: str, folders: list[JoinersFolder]) -> None:
+    """Each start of the ranks adds to `folders`."""
     pause = Pause(name, lambda: [entrance.channel], False, "the run will wait for this machine")
     with telling(lambda: [entrance.channel], name), pause.handling():
         explain(TRUST)
@@ -146,7 +149,11 @@ def _run_ranks(entrance: Entrance, ready: Ready, name: str) -> None:
         call_store = partial(_call, invitation, address, start.silence, Purpose.STORE)
         call_folder = partial(_call, invitation, address, start.silence, Purpose.FOLDER)
         top = Path(entrance.receiver.working_folder, "../" * start.depth)
-        folder = partial(JoinersFolder, top, start.host, start.names, say, start.top, call_folder)
+        place = top, start.host, start.names, say, start.top, call_folder
+
+        def folder() -> JoinersFolder:
+            folders.append(JoinersFolder(*place))
+            return folders[-1]
 
         def open_tunnel() -> int:
             tunnel = Tunnel(call_store, expected=2 * processes)  # torch may clone its store

@@ -8,7 +8,6 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from thinwire._base.file_accesses import NATIVE_WRITERS as NATIVE_WRITERS
 from thinwire._base.file_accesses import Access, Kind, Listener, watch_files
 
 _LISTED = 4

@@ -40,7 +40,7 @@ from thinwire.hosts._files.selection import (
 )
 from thinwire.hosts._files.settings_files import is_settings, rewritten
 from thinwire.hosts._files.tables import Tables
-from thinwire.hosts._files.uses import Uses
+from thinwire.hosts._files.uses import Uses, pieces_of
 from thinwire.hosts._messages import File, Package
 from thinwire.run._unedited._requests import signature
 from thinwire.run.program import Program
@@ -109,6 +109,9 @@ class Bundle:
         outside: Further ones, which the code names outside the project, so `--send` doesn't help.
         places: The folders and files that the command names, also as its output.
         outputs: Those of `places` that the command names as its output.
+        written: The pieces of the names that the code writes to, without folders and numbers.
+        passed: The same for the command's words, and for the names that any other call gets which
+            doesn't seem to read.
         is_early: whether the program may still read further files before it trains.
         may_grow: whether an early bundle's code, tables or settings name further files.
         trains_itself: whether the user's code trains, and is no GUI and starts no other program.
@@ -131,6 +134,8 @@ class Bundle:
     outside: list[str] = field(default_factory=list)
     places: list[Path] = field(default_factory=list)
     outputs: list[Path] = field(default_factory=list)
+    written: set[str] = field(default_factory=set)
+    passed: set[str] = field(default_factory=set)
     is_early: bool = False
     may_grow: bool = False
     trains_itself: bool = False
@@ -183,6 +188,9 @@ def make_bundle(
             Only those in the working folder count.
         opened: The files that any other code has opened. They count if the program names them.
         written: What the running program has made or written. No remark names it.
+        written: The pieces of the names that the code writes to, without folders and numbers.
+        passed: The same for the command's words, and for the names that any other call gets which
+            doesn't seem to read.
         is_early: whether the program is still being watched. A file that its code only names is
             then not opened, since that would look like the program's own reading.
         for_ranks: Whether it is for `run --hosts`, whose ranks start together. Nobody can watch the
@@ -321,6 +329,8 @@ class _Collector:
             outside=remarks.outside,
             places=[*filter(self._is_place, self._asked), *self._places],
             outputs=self._outputs,
+            written=pieces_of(*self._uses.written & self._uses.values),
+            passed=pieces_of(*self._uses.passed & self._uses.values - self._uses.read, *command),
             is_early=self._is_early,
             may_grow=self._is_early
             and may_read_more(selection, self._tables, [*named, *self._doubtful]),

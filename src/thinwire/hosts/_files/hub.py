@@ -1,4 +1,4 @@
-"""The two ends of the common folder (`folder.py`): the first host's, and a joiner's.
+"""The first host's end of the common folder (`folder.py`).
 
 The first host passes each joiner's changes on to the others, and decides what may leave or change
 its disk (`on_demand.py`). A joiner may be ahead of rank 0, and ask for a file before there is any
@@ -8,14 +8,13 @@ evidence. So the first host *holds* that request, until rank 0 uses the file too
 from __future__ import annotations
 
 import contextlib
-import hashlib
+import itertools
 import os
 import posixpath
 import shutil
 import socket
 import threading
 import time
-import uuid
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -23,31 +22,49 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace as changed
 
 from thinwire._base import log
-from thinwire._base.secrets import is_key_file
-from thinwire._base.system.sockets import hang_up
-from thinwire.errors import RendezvousError
-from thinwire.hosts._files.folder import Change, Folder, Peer, is_plain_name
+from thinwire._base.printing import printable
+from thinwire.hosts._files.changes import (
+    NOT_OFFERED,
+    OWN,
+    Change,
+    Peer,
+    Stake,
+    Version,
+    is_plain_name,
+    key_of,
+)
+from thinwire.hosts._files.folder import Folder
 from thinwire.hosts._files.listing import some
 from thinwire.hosts._files.on_demand import Offers
-from thinwire.hosts._files.selection import is_data
+from thinwire.hosts._files.own_changes import link_target
 from thinwire.run._unedited import _requests as requests
 from thinwire.run._unedited._mailbox import Mailbox
-from thinwire.run._unedited._requests import HELD, UnavailableError, Use
+from thinwire.run._unedited._requests import (
+    HELD,
+    WEIGHTS,
+    WITHOUT_CONTENT,
+    RefusedError,
+    UnavailableError,
+    Use,
+)
 
 _HOLD = 600.0
 _HOLD_IN_TRAINING = 60.0
 """Seconds. Rank 0 may load a model for minutes, and under local steps it may never wait."""
 
+_CATCHING_UP = 3.0
+"""Seconds. A failed joiner waits five for its answer."""
+
 _MAX_HOLDS = 3
-_MAX_IN_VAIN = 16
-"""Requests for one folder that bring nothing. A script may look for a file of each sample."""
+"""Requests for one folder that wait in vain. A script may look for a file of each sample."""
+
+_MAX_SHOWN = 20_000
+"""Names of files without evidence that listings show. A pattern may cross a whole data set."""
 
 _MAX_LINKS = 40
-
-_GRACE = 5.0
-"""Seconds in which the launchers learn the true reason if a connection ends with the run."""
 
 
 class FirstHostsFolder(Folder):
@@ -66,14 +83,20 @@ class FirstHostsFolder(Folder):
         self._folders = dict.fromkeys(self._peers, "its folder")
         self._forwarding = ThreadPoolExecutor(len(names))
         self._is_open = threading.Event()
-        self._offered: set[str] = set()
+        self._settling = threading.Lock()
+        self._from_joiners: set[str] = set()
+        self._shown: set[str] = set()
+        self._looked_into: set[str] = set()
         self._in_vain: Counter[Path] = Counter()
         self._unfetched: set[str] = set()
+        self._shortfalls: list[str] = []
+        self._has_lost_a_host = False
+        self._have_been_held: set[Path] = set()
         self._outside: dict[int, list[str]] = {}
 
-    def open(self, mailbox: Mailbox, num_ranks: int) -> dict[str, str]:
+    def open(self, mailbox: Mailbox, ranks: range) -> dict[str, str]:
         """See `Folder`."""
-        variables = super().open(mailbox, num_ranks)
+        variables = super().open(mailbox, ranks)
         Path(self._state, requests.SENT).write_bytes(msgspec.json.encode(self._offers.unchanged))
         mailbox.advice.write(self._offers.advice())
         self._is_open.set()
@@ -94,14 +117,51 @@ class FirstHostsFolder(Folder):
         if not discard:
             self._name_what_stays()
             return
-        for name, (aside, _) in list(self._old_copies.items()):
+        for name in self._from_joiners & self._of_run:
             with contextlib.suppress(OSError):
+                self._path_of(name).unlink()
+        outdated = {name: aside for name, (aside, _) in self._old_copies.items()}
+        for name, aside in (outdated | self._kept).items():
+            with contextlib.suppress(OSError):
+                self._path_of(name).parent.mkdir(parents=True, exist_ok=True)
                 shutil.move(aside, self._path_of(name))
-                self._drop_old_copy(name)
+                os.removedirs(aside.parent)  # only those that are empty
 
     def drop(self, host: int) -> None:
         """Wait no longer for a joiner that is lost or done."""
         self._peers[host].close()
+        if host in self._outside:
+            return
+        self._has_lost_a_host = True
+        with self._lock:
+            for name, change in list(self._latest.items()):
+                if change.host == host and self._is_doubted_removal(change):
+                    self._unmark(name)
+                # It would have gone on writing, so after the next collective its files are old.
+                elif change.host == host and change.kind == "file" and change.trains:
+                    fields = {"how": "edit", "is_anew": False, "contests": True}
+                    self._contest(rival := changed(change, interval=self._interval(), **fields))
+                    self._queue(rival)
+            self._update_flags()
+
+    def shortfall(self) -> str:
+        """See `Folder`."""
+        return ". ".join(self._shortfalls[:3])
+
+    def held_with(self, paths: Sequence[Path]) -> list[Path]:
+        """If the ranks here have had one of these files open or mapped, all such files that may go.
+
+        A joiner's native code can't ask for them. This host may be behind, so it blocks briefly.
+        """
+        files = set(filter(os.path.isfile, paths))
+        until = time.monotonic() + _CATCHING_UP
+        while files and files.isdisjoint(self._have_been_held):
+            if time.monotonic() > until or not self.first_runs():
+                return []
+            time.sleep(0.2)
+            self._list_held()
+        with self._lock:
+            return sorted(filter(self._offers.is_offered, self._have_been_held)) if files else []
 
     def serve(self, sock: socket.socket) -> None:
         """Take one of a joiner's two connections, until it ends. Blocks."""
@@ -113,8 +173,8 @@ class FirstHostsFolder(Folder):
             peer.connect(sock)
             peer.closed.wait()
             return
-        methods = self.greet, self.hear, self.describe, self.piece, self.look, self.want, self.done
-        self._serve(sock, *methods)
+        methods = self.greet, self.hear, self.describe, self.piece, self.look, self.want
+        self._serve(sock, *methods, self.settle, self.done)
         peer.close()
 
     # A joiner's requests.
@@ -126,125 +186,272 @@ class FirstHostsFolder(Folder):
             return None
         return self._offers.advice()
 
-    def hear(self, changes: Any) -> list[str]:
+    def hear(self, changes: Any) -> list[Change]:
         """See `Folder`."""
         changes = msgspec.convert(changes, list[Change])
         changes = [x for x in changes if x.host in self._peers and is_plain_name(x.name)]
-        contested = {*super().hear(msgspec.to_builtins(changes)), *self._announce(changes)}
         with self._lock:
-            self._contested |= {x.name: x for x in changes if x.name in contested}
-        return sorted(contested)
+            for change in changes:
+                self._enter_original(change)
+        rivals = super().hear(msgspec.to_builtins(changes))
+        contested = {rival.name for rival in rivals}
+        for change in changes:  # the other joiners may not know this host's file
+            change.contests |= change.name in contested and not change.is_anew
+        theirs = self._announce(changes)
+        with self._lock:
+            self._note_rivals(theirs)
+            self._update_flags()
+        return rivals + theirs
 
-    def describe(self, wanted: Any, is_early: bool, host: int) -> Any:
-        """See `Folder`."""
-        if change := self._of_joiner(wanted[0][0]):
-            return self._ask_about(change, "describe", wanted, is_early, host)
-        return super().describe(wanted, is_early, host)
+    def _enter_original(self, change: Change) -> None:
+        """Lines that a joiner has appended to a file which it lacks go behind this host's."""
+        name = change.name
+        if change.how == "append" and name not in self._latest and self._may_change(change):
+            size = requests.signature(path := self._path_of(name))[:1]
+            if path.is_file() and size != (change.base,):
+                self._own.disk.follow(str(path.parent))
+                self._own.stakes[name] = Stake("same", size[0], "", OWN)
+                self._record(Change(name, "file", 0, 0, author="unknown", how="append"))
 
-    def piece(self, name: str, offset: int) -> bytes:
+    def describe(
+        self, owner: int, wanted: Any, is_early: bool, limit: int | None, host: int
+    ) -> Any:
+        """See `Folder`. The results of a joiner that has left are here."""
+        with contextlib.suppress(KeyError, OSError):
+            return self._peers[owner].ask("describe", owner, wanted, is_early, limit, host)
+        return super().describe(owner, wanted, is_early, limit, host)
+
+    def piece(self, owner: int, name: str, offset: int) -> bytes:
         """See `Folder`."""
-        if change := self._of_joiner(name):
-            return self._ask_about(change, "piece", name, offset)
-        return b"" if self._refusal(name) else super().piece(name, offset)
+        with contextlib.suppress(KeyError, OSError):
+            return self._peers[owner].ask("piece", owner, name, offset)
+        return super().piece(owner, name, offset)
 
     def look(self, name: str) -> list[bytes]:
-        """A digest of each name in a folder that may be worth a request."""
-        folder = self._asked_path(name)
-        paths = self._offers.unsent_in(folder) if folder else []
-        return [_key(path.name) for path in paths if self._name_of(path) not in self._latest]
+        """A digest of each name in a folder that isn't announced. Later ones will be."""
+        if (folder := self._asked_path(name)) is None:
+            return []
+        with self._lock:
+            self._own.disk.follow(str(folder))
+            self._looked_into.add(name)
+        paths = self._offers.unsent_in(folder)
+        self.flush()
+        return [key_of(path.name) for path in paths if self._name_of(path) not in self._latest]
 
     def want(self, name: str, use: Use, takes_files: bool) -> tuple[list[Change], str, bool]:
-        """Answer a joiner whose script uses a path from before the run. Blocks.
+        """Answer a joiner whose script uses a path of which this host may have no evidence. Blocks.
 
         Returns:
-            What it may see, the advice, and whether it goes without a file that has content.
+            What it may see, the advice, and for a listing whether that is all.
         """
         offers = self._offers
-        if (path := self._asked_path(name)) is None or not os.path.exists(path):
-            return [], offers.advice(), False
+        if (path := self._asked_path(name)) is None or not os.path.lexists(path):
+            return [], offers.advice(), True
+        is_listing = use == "list" and path.is_dir()
+        is_look = use in WITHOUT_CONTENT or (use == "stat" and WEIGHTS.search(name))
+        needs_evidence = is_listing or not (is_look or path.is_dir())
         paths = []
         if takes_files and offers.sends:
-            self._hold(path, use)
-            paths = offers.listing(path) if use == "list" else []
-            paths += [path] if name != "." and offers.is_offered(path) else []
-        is_refused = not paths and name not in self._latest
-        if is_refused:
-            self._in_vain[path.parent] += 1
+            if needs_evidence:
+                self._hold(path, is_listing)
+            paths = [path] if name != "." and offers.may_be_seen(path) else []
+            if is_listing:
+                paths += offers.listing(path, _MAX_SHOWN - len(self._shown))
+        is_settled = self._is_settled(path, is_listing) and takes_files and offers.sends
+        self._in_vain[path.parent] += needs_evidence and not is_settled
+        if not is_settled and (needs_evidence or not paths):
             offers.note_missed(path, use)
         self._mailbox.advice.write(offers.advice())
         self.flush()  # rank 0 may have written it meanwhile
-        changes = [change for offered in paths for change in self._way_to(offered)]
-        return changes, offers.advice(), is_refused and any(requests.signature(path)[:1])
+        changes = [change for shown in paths for change in self._way_to(shown)]
+        return changes, offers.advice(), is_settled
 
-    def done(self, host: int, outside: list[tuple[str, list[int]]]) -> None:
+    def done(self, host: int, outside: list[tuple[str, list[int]]]) -> list[str]:
         """A joiner's ranks have ended, so fetch their results before it may leave. Blocks.
 
         Args:
             host: The joiner.
             outside: What they have written outside the project, each with its size and time.
+
+        Returns:
+            The names of the files that only the joiner has.
         """
         # A network disk shows this host the very same file.
         lacking = [path for path, own in outside if list(requests.signature(path)[:2]) != own]
-        with self._lock:
+        has_trained = self._mailbox.started.exists()
+        with self._lock, self._changing_disk():
+            self._look()
             self._outside[host] = lacking
-            changes = [x for name in sorted(self._marked) if (x := self._latest[name]).host == host]
+            changes = [self._latest[x] for x in self._marked if self._latest[x].host == host]
+            changes += [rivals[host] for rivals in self._rivals.values() if host in rivals]
+            self._show([x.name for x in changes if x.kind != "file" or not self._has_own(x.name)])
+            for change in filter(self._is_doubted_removal, changes):
+                self._unmark(change.name)
+        files = {change.name: change for change in changes if change.kind == "file"}
+        left = []
+        for name, change in sorted(files.items()):
             # What each host has prepared before the training, this one has too.
-            names = [x.name for x in changes if x.trains or not self._has_own(x.name)]
-            with self._changing_disk():
-                self._show(names)
-        for name in names:
+            if has_trained and not change.trains and self._has_own(name) and change.how != "append":
+                left += [name] * (self._path_of(name).stat().st_size != change.size)
+                continue
             try:
-                self._fetch(name)
+                if (rivals := self._rivals.get(name)) is not None:
+                    self._leave_contest(name, self.settle(name), rivals)
+                self._transfer(name)
             except UnavailableError as error:
+                left.append(name)
                 self._unfetched.add(name)
                 log.said(str(error))
+                # Several whole versions are no parts of one result.
+                is_whole = change.how == "whole" or (change.how == "edit" and not change.base)
+                is_excused = name in self._rivals and (is_whole or self._has_lost_a_host)
+                if not is_excused and not isinstance(error, RefusedError):
+                    where = f"{self._names[host]} has its version in {self._folders[host]}"
+                    self._shortfalls.append(f"{error}. {where}")
+        return left
 
-    def _hold(self, path: Path, use: Use) -> None:
-        name = self._name_of(path)
+    def settle(self, name: str) -> int:
+        """See `Folder`."""
+        with self._settling:
+            rivals = self._rivals.get(name)
+            if name not in self._latest:
+                raise UnavailableError("no host has written that file")
+            versions = self._versions_of(name, rivals or {})
+            stakes = {host: version.stake for host, version in versions.items() if version.stake}
+            others = [host for host, stake in stakes.items() if stake.how != "append"]
+            if len(others) == 1 and not stakes[others[0]].base:  # native code has made the file
+                stakes[others[0]] = Stake("whole", versions[others[0]].size, "", OWN)
+            hows = Counter(stake.how for stake in stakes.values())
+            tails = [host for host, stake in stakes.items() if stake.base < versions[host].size]
+            wholes = {versions[x].digest for x, stake in stakes.items() if stake.how == "whole"}
+            # Equal lines count twice, unless each host has prepared its data in that way.
+            is_log = hows["append"] > 0 and bool(tails) and self._mailbox.started.exists()
+            are_equal = len({version.digest for version in versions.values()}) == 1
+            if len(versions) == 1 or (are_equal and not is_log):
+                owner = min(versions)
+            elif versions and not hows["edit"] and len(wholes) < 2:
+                self._join(name, versions, stakes)
+                owner = 0
+            else:
+                hosts = " and ".join(self._names[host] for host in versions) or "no machine"
+                text = (
+                    f"{name} was written on {hosts}, and the versions differ. Let each rank write "
+                    "a file of its own, or only append to a common one"
+                )
+                raise UnavailableError(printable(text, lines=False))
+            self._leave_contest(name, owner, rivals)
+            return owner
+
+    def _versions_of(self, name: str, rivals: dict[int, Change]) -> dict[int, Version]:
+        versions = {0: self.stake(name)}
+        for host, peer in self._peers.items():
+            try:
+                versions[host] = msgspec.convert(peer.ask("stake", name), Version | None)
+            except OSError:
+                if host in rivals:
+                    raise self._unavailable(rivals[host], f"{self._names[host]} is gone") from None
+        for host, version in versions.items():
+            if version and version.refusal:
+                change = changed(self._latest[name], host=host)
+                raise self._unavailable(change, version.refusal, RefusedError)
+        stakes = {host: x.stake for host, x in versions.items() if x and x.stake}
+        # A mere copy of the version that others have edited has no part in the contest.
+        edited = {stake.digest for stake in stakes.values() if stake.how == "edit"}
+        hosts = [
+            x for x, stake in stakes.items() if stake.how != "same" or stake.digest not in edited
+        ]
+        return {host: version for host in hosts if (version := versions[host])}
+
+    def _join(self, name: str, versions: dict[int, Version], stakes: dict[int, Stake]) -> None:
+        """Put all that the hosts have appended into this host's file. Blocks."""
+        first = max(stakes, key=lambda x: (stakes[x].precedence, stakes[x].base, -x))
+        change = self._latest[name]
+        if not self._may_change(change):
+            raise self._unavailable(change, "it would lie outside the project, or replace a key")
+        self._leave_contest(name, first, rivals=None)
+        self._transfer(name, company=())
+        path = self._path_of(name)
+        for host in sorted(stakes.keys() - {0, first}):
+            version = versions[host]
+            change = changed(change, host=host)
+            try:
+                with self._temporary(path) as part:
+                    self._download(change, version, part, stakes[host].base)
+                    with self._lock, path.open("ab", buffering=0) as file, part.open("rb") as tail:
+                        self._look([str(path)])
+                        shutil.copyfileobj(tail, file, 64 << 20)  # no line of a rank falls into it
+                        self._own.disk.accept(str(path))
+            except OSError as error:
+                raise self._unavailable(change, str(error)) from None
+            self._ask_about(change, "merged", name, version.size, version.digest)
+        with self._lock:
+            self._own.stakes[name] = Stake("append", path.stat().st_size, "", OWN)
+
+    def _hold(self, path: Path, is_listing: bool) -> None:
         limit = _HOLD_IN_TRAINING if self._mailbox.started.exists() else _HOLD
         until = time.monotonic() + limit * (self._in_vain[path.parent] < _MAX_HOLDS)
-        with self._lock:
-            self._board.values[HELD] = 1
-            while self._board.values[HELD] and time.monotonic() < until and self.first_runs():
-                is_written = use != "list" and name in self._latest
-                if self._is_closed or is_written or self._offers.is_settled(path, use):
-                    return
+        self._board.values[HELD] = 1
+        for turn in itertools.count():
+            if self._is_closed or self._is_settled(path, is_listing):
+                return
+            is_over = not self._board.values[HELD] or time.monotonic() > until
+            if is_over or not self.first_runs() or turn % 10 == 1:
+                self._list_held()  # native code may have it open
+            if is_over or not self.first_runs():
+                return
+            with self._lock:
                 self._lock.wait(0.1)
 
+    def _is_settled(self, path: Path, is_listing: bool) -> bool:
+        with self._lock:
+            if is_listing:
+                return self._offers.is_listed(path)
+            return self._name_of(path) in self._of_run or self._offers.is_offered(path)
+
     def _way_to(self, path: Path) -> list[Change]:
-        """An offered path, after the links on the way to it."""
+        """A path from before the run, after the links on the way to it."""
         changes = []
         for _ in range(_MAX_LINKS):
             links = (x for x in (*reversed(path.parents), path) if self.top in x.parents)
             link = next((x for x in links if self._offers.resolved(x) != x), None)
             if link is None:
                 break
-            changes.append(self._as_it_is(self._name_of(link), -1, False))
-            path = Path(os.path.normpath(link.parent / changes[-1].target / path.relative_to(link)))
+            target = link_target(link, self.top)
+            changes.append(Change(self._name_of(link), "link", 0, -1, target=target))
+            path = Path(os.path.normpath(link.parent / target / path.relative_to(link)))
         name = self._name_of(path)
         with contextlib.suppress(OSError):
             status = path.stat()
-            facts = status.st_size, status.st_mtime_ns, status.st_ctime_ns
-            changes.append(Change(name, "folder" if path.is_dir() else "file", 0, -1, facts=facts))
-            self._offered.add(name)
+            change = Change(name, "folder" if path.is_dir() else "file", 0, -1, size=status.st_size)
+            change.facts = status.st_size, status.st_mtime_ns, status.st_ctime_ns
+            change.is_partial = path.is_dir() and bool(self._offers.unsent_in(path))
+            change.author = "script" if self._offers.is_offered(path) else "unknown"
+            changes.append(change)
+            with self._lock:
+                self._own.disk.follow(str(path.parent))
+                self._shown.add(name)
         return [change for change in changes if change.name not in self._latest]
 
     def _asked_path(self, name: str) -> Path | None:
         path = self._path_of(name) if name == "." or is_plain_name(name) else None
         return path if path and self._offers.is_inside(path) else None
 
-    def _of_joiner(self, name: str) -> Change | None:
-        """The change, if this host has no copy that has come from its owner."""
-        change = self._latest.get(name)
-        is_here = name in self._of_run and name not in self._marked
-        return change if change and change.host and not is_here else None
-
     def _has_own(self, name: str) -> bool:
-        return name not in self._placeholders and os.path.lexists(self._path_of(name))
+        return name not in self._stand_ins and self._path_of(name).is_file()
+
+    def _is_doubted_removal(self, change: Change) -> bool:
+        """Whether a joiner's user may only have cleaned its folder of a copy."""
+        is_doubted = change.kind == "gone" and change.author == "unknown"
+        return is_doubted and change.name not in self._from_joiners and change.name in self._marked
 
     def _name_what_stays(self) -> None:
-        marked = [self._latest[name] for name in sorted(self._marked)]
-        contested = [x for x in self._contested.values() if self._has_own(x.name)]
+        marked = [self._latest[name] for name in sorted(self._marked - self._rivals.keys())]
+        contested = []
+        for name, rivals in sorted(self._rivals.items()):
+            if self._latest[name].host == 0:
+                contested += rivals.values()
+            elif not self._has_own(name):
+                marked += rivals.values()
         texts = "this machine lacks the current {}", "{} was written on several machines"
         for text, changes in zip(texts, (marked, contested), strict=True):
             names = defaultdict(list)
@@ -276,29 +483,65 @@ class FirstHostsFolder(Folder):
     def _path_of(self, name: str) -> Path:
         return self._offers.selection.path_of(name)
 
-    def _announce(self, changes: list[Change]) -> list[str]:
-        def tell(host: int) -> list[str]:
+    def _follow_disk(self) -> None:
+        for folder in (self.top, *map(self._path_of, self._offers.folders)):
+            self._own.disk.follow(str(folder))
+
+    def _judge(self, change: Change) -> bool:
+        name = change.name
+        offers = self._offers
+        path = self._path_of(name)
+        change.refusal = "" if offers.sends else "--no-send keeps it there"
+        self._from_joiners.discard(name)
+        if change.author != "unknown":
+            return True
+        is_known = name in self._latest or name in self._shown or offers.was_sent(name)
+        if change.kind == "gone":
+            return is_known
+        parent = posixpath.dirname(name) or "."
+        is_visible = (
+            parent in self._of_run or parent in self._looked_into or parent in offers.folders
+        )
+        if not is_known and not (is_visible and offers.may_be_seen(path)):
+            return False
+        is_new = name in self._of_run or not (change.knew or offers.was_sent(name))
+        if offers.is_named_as_output(name, is_new):
+            change.author = "command"
+        change.is_partial = change.kind == "folder" and change.author == "unknown"
+        return True
+
+    def _tell(self, change: Change) -> None:
+        super()._tell(change)
+        if change.is_partial:  # its entries are like those from before the run
+            self._of_run.discard(change.name)
+
+    def _take(self, change: Change) -> None:
+        if not os.path.lexists(self._path_of(change.name)):
+            self._from_joiners.add(change.name)
+        super()._take(change)
+
+    def _announce(self, changes: list[Change]) -> list[Change]:
+        def tell(host: int) -> list[Change]:
             with contextlib.suppress(OSError, UnavailableError):  # its launcher ends its ranks
-                return self._peers[host].ask("hear", changes)
+                theirs = [change for change in changes if change.host != host]
+                reply = self._peers[host].ask("hear", theirs) if theirs else []
+                return msgspec.convert(reply, list[Change])
             return []
 
-        hosts = [host for host in self._peers if changes and host != changes[0].host]
         with contextlib.suppress(RuntimeError):  # this has been closed
-            return [name for names in self._forwarding.map(tell, hosts) for name in names]
+            return [x for rivals in self._forwarding.map(tell, self._peers) for x in rivals]
         return []
 
     def _ask_owner(self, host: int, *request: Any) -> Any:
         return self._peers[host].ask(*request)
 
-    def _as_it_is(self, name: str, interval: int, trains: bool) -> Change:
-        change = super()._as_it_is(name, interval, trains)
-        change.refusal = "" if self._offers.sends else "--no-send keeps it there"
-        return change
-
     def _refusal(self, name: str) -> str:
-        if name in self._marked or not (name in self._of_run or name in self._offered):
-            return "it isn't offered"
         path = self._path_of(name)
+        if name in self._marked and name not in self._own.stakes:
+            return "the machine that has written it is gone"
+        with self._lock:
+            if not is_plain_name(name) or not self._is_settled(path, is_listing=False):
+                return NOT_OFFERED if self._offers.sends else "--no-send keeps it there"
         if self._offers.resolved(path) != path:
             return "a link has taken its place"
         return self._offers.why_not(path)
@@ -311,247 +554,38 @@ class FirstHostsFolder(Folder):
             if not target.is_relative_to(self.top) or os.path.isabs(change.target):
                 return False
         # A joiner that empties its folder can't mean the files that it has never seen.
-        is_known = name in self._latest or name in self._offered or self._offers.was_sent(name)
+        is_known = name in self._latest or name in self._shown or self._offers.was_sent(name)
         if change.kind == "gone" and not (is_known or path.is_dir()):
             return False
         return super()._may_change(change) and self._offers.may_be_changed(path)
 
-    def _keeps_older(self, change: Change) -> bool:
-        return not change.trains
+    def _stays_until_read(self, change: Change) -> bool:
+        name = change.name
+        if name in self._rivals:  # somebody may follow a common log
+            return name in self._own.stakes and not self._is_torn(name)
+        # A joiner prepares its own copy of what it lacks.
+        is_prepared = change.kind == "file" and not (change.trains or change.knew)
+        return self._is_doubted_removal(change) or (is_prepared and self._has_own(name))
 
-    def _before_use(self, path: Path, use: Use, interval: int, as_given: str) -> None:
+    def _keeps_older(self, change: Change) -> bool:
+        name = change.name
+        if name not in self._of_run:
+            return name not in self._kept  # it is from before the run
+        is_removal = change.kind == "gone"
+        if name in self._from_joiners and not is_removal:
+            return False
+        return change.author == "unknown" or not (change.knew or is_removal)
+
+    def _vouch_for(self, path: Path) -> None:
+        super()._vouch_for(path)
+        if str(path) in self._own.held and self._offers.is_inside(path):
+            self._offers.note(path, "read")
+            self._have_been_held.add(path)
+
+    def _before_use(self, path: Path, use: Use, as_given: str) -> None:
         if as_given:
             with self._lock:
                 for used in {path, Path(as_given)}:
                     if self._offers.is_inside(used):
                         self._offers.note(used, use)
-
-
-class JoinersFolder(Folder):
-    """A joiner's end.
-
-    Args:
-        top: The project's folder on this host.
-        host: This host's position in `names`.
-        names: Those of all hosts.
-        say: Prints a line.
-        first_top: The project's folder on the first host.
-        call: Opens a connection to the first host.
-    """
-
-    def __init__(
-        self,
-        top: Path,
-        host: int,
-        names: Sequence[str],
-        say: Callable[[str], None],
-        first_top: str,
-        call: Callable[[], socket.socket],
-    ):
-        super().__init__(top, host, names, say)
-        self._first_top = first_top
-        self._call = call
-        self._first = Peer()
-        self._answering: socket.socket | None = None
-        self._is_users = not (self.top / requests.RECEIVED).exists()
-        self._finishing: threading.Thread | None = None
-        self._unsent: dict[str, tuple[int, set[bytes]]] = {}
-        self._wanted: set[tuple[str, Use]] = set()
-        self._in_vain: Counter[str] = Counter()
-        self._tails: set[str] = set()
-
-    def open(self, mailbox: Mailbox, num_ranks: int) -> dict[str, str]:
-        """See `Folder`."""
-        variables = super().open(mailbox, num_ranks)
-        threading.Thread(target=self._connect, name="thinwire files", daemon=True).start()
-        return variables
-
-    def finish(self) -> bool:
-        """The ranks have ended well. Returns whether the first host has fetched their results."""
-        if self._finishing is None:
-            self._finishing = threading.Thread(target=self._hand_over, daemon=True)
-            self._finishing.start()
-        return not self._finishing.is_alive()
-
-    def close(self, discard: bool = False) -> None:
-        """See `Folder`."""
-        if self._is_closed:
-            return
-        self._disconnect()
-        super().close()
-        for name in list(self._marked | self._of_run) if discard and not self._is_users else ():
-            change = self._latest[name]
-            if change.host != self._host and change.interval >= 0 and self._may_change(change):
-                with contextlib.suppress(OSError):
-                    self._path_of(name).unlink()
-        for name in list(self._old_copies):
-            self._drop_old_copy(name)
-
-    def _connect(self) -> None:
-        # Only a folder that the user has chosen can be the first host's own, as on a network disk.
-        probe = uuid.uuid4().hex
-        file = self.top / f".thinwire-{probe}"
-        with contextlib.suppress(OSError, RendezvousError):
-            requests.send(sock := self._call(), [self._host, False])
-            try:
-                with contextlib.suppress(OSError):
-                    file.touch()
-                advice = requests.ask(sock, "greet", self._host, str(self.top), probe)
-            finally:
-                file.unlink(missing_ok=True)
-            if advice is None:
-                sock.close()
-                self._first.close()
-                return
-            self._mailbox.advice.write(advice)
-            self._first.connect(sock)
-            with sock, self._call() as self._answering:
-                if not self._first.closed.is_set():
-                    requests.send(self._answering, [self._host, True])
-                    self._serve(self._answering, self.hear, self.describe, self.piece)
-        if not self._first.closed.is_set():
-            self._fail(f"the connection for files to {self._names[0]} has ended", _GRACE)
-            self._first.close()
-
-    def _disconnect(self) -> None:
-        self._first.close()
-        if self._answering is not None:
-            hang_up(self._answering)
-
-    def _hand_over(self) -> None:
-        # Python writes the rest of an open file when nothing of the script's runs any more.
-        for name, signature in list(self._lent.items()):
-            change = self._latest[name]
-            if change.host == self._host and requests.signature(self._path_of(name)) != signature:
-                self.changed(str(self._path_of(name)), change.interval, False, True, False)
-        self.flush()
-        with contextlib.suppress(OSError, UnavailableError):
-            self._first.ask("done", self._host, self._results_outside())
-        self._disconnect()
-
-    def _results_outside(self) -> list[tuple[str, tuple[int, ...]]]:
-        """Without temporary files, and without the data that were prepared before the training."""
-        began = self._mailbox.started.time() or 0.0
-        results = []
-        for path in sorted(self._written_outside):
-            with contextlib.suppress(OSError):
-                if os.stat(path).st_ctime >= began and is_data(Path(path)):
-                    results.append((path, requests.signature(path)[:2]))
-        return results
-
-    def changed(
-        self, path: str, interval: int, is_tree: bool, appends: bool, is_open: bool
-    ) -> None:
-        """See `Folder`."""
-        if not appends:
-            self._tails.discard(self._name_of(Path(path)))
-        super().changed(path, interval, is_tree, appends, is_open)
-
-    def hear(self, changes: Any) -> list[str]:
-        """See `Folder`."""
-        return super().hear(
-            msgspec.to_builtins(self._common(msgspec.convert(changes, list[Change])))
-        )
-
-    def _common(self, changes: list[Change]) -> list[Change]:
-        """A user who has brought the files may have other data under the same names, on purpose.
-        Such a folder shares only what the training writes."""
-        return [change for change in changes if change.trains or not self._is_users]
-
-    # See `Folder`.
-
-    def _roots(self) -> tuple[list[str], str]:
-        return [str(self.top)], self._first_top
-
-    def _announce(self, changes: list[Change]) -> list[str]:
-        with contextlib.suppress(OSError, UnavailableError):  # the launchers are ending the run
-            return self._first.ask("hear", self._common(changes))
-        return []
-
-    def _ask_owner(self, host: int, *request: Any) -> Any:
-        return self._first.ask(*request)
-
-    def _as_it_is(self, name: str, interval: int, trains: bool) -> Change:
-        change = super()._as_it_is(name, interval, trains)
-        if name in self._tails:
-            change.refusal = f"it has appended to that file without its start. Give --send {name}"
-        return change
-
-    def _refusal(self, name: str) -> str:
-        if name not in self._of_run or name in self._marked:
-            return "its script hasn't written that"
-        with contextlib.suppress(OSError):
-            if is_key_file(path := self._path_of(name), path.stat().st_size):
-                self._note(f"not sent to {self._names[0]} (a key or token): {name}")
-                return "it seems to hold a token or password"
-        return ""
-
-    def _may_change(self, change: Change) -> bool:
-        if change.refusal and change.kind != "file":
-            return False
-        folder = Path(os.path.realpath(self._path_of(change.name).parent))
-        return folder.is_relative_to(self.top) and super()._may_change(change)
-
-    def _keeps_older(self, change: Change) -> bool:
-        return self._is_users
-
-    def _before_use(self, path: Path, use: Use, interval: int, as_given: str) -> None:
-        name = self._name_of(path)
-        is_there = os.path.lexists(path)
-        if use == "overwrite" or (use != "list" and name in self._latest):
-            return
-        # The ranks compare a framework's checkpoint themselves, and each host may have its own.
-        if is_there and use != "list" and any(path.parent.glob("thinwire_*.pt")):
-            return
-        with contextlib.suppress(OSError):  # the launchers are ending the run
-            if use in ("probe", "stat", "list") and not os.path.lexists(path.parent):
-                self._before_use(path.parent, "stat", interval, as_given)
-                if not os.path.lexists(path.parent):
-                    return
-            if self._is_worth_asking(path, use, interval):
-                self._wanted.add((name, use))
-                is_refused = self._ask_for(name, use)
-                if is_refused and use == "append" and not is_there:
-                    self._tails.add(name)
-
-    def _is_worth_asking(self, path: Path, use: Use, interval: int) -> bool:
-        """Each request takes a round trip, and a loop may look for a file in each step."""
-        name = self._name_of(path)
-        if use == "list" and os.path.isdir(path):
-            if (name, use) in self._wanted or not (unsent := self._unsent_in(name, interval)):
-                return False
-            return not unsent.issubset(map(_key, os.listdir(path)))
-        outermost = path
-        while not os.path.lexists(outermost.parent):
-            outermost = outermost.parent
-        folder = self._name_of(outermost.parent) if name != "." else name
-        is_unsent = _key(outermost.name) in self._unsent_in(folder, interval)
-        has_patience = self._in_vain[posixpath.dirname(name)] < _MAX_IN_VAIN
-        if use == "read" and not os.path.lexists(path):
-            return is_unsent or has_patience  # another program may just have written it there
-        return is_unsent and has_patience and (name, use) not in self._wanted
-
-    def _unsent_in(self, folder: str, interval: int) -> set[bytes]:
-        # Before the training, native code may prepare data between two collectives.
-        age = -1 if self._mailbox.started.exists() else interval
-        if folder not in self._unsent or self._unsent[folder][0] != age != -1:
-            self._unsent[folder] = age, set(self._first.ask("look", folder))
-        return self._unsent[folder][1]
-
-    def _ask_for(self, name: str, use: Use) -> bool:
-        takes_files = not self._is_users
-        reply, advice, is_refused = self._first.ask("want", name, use, takes_files)
-        self._mailbox.advice.write(advice)
-        self._in_vain[posixpath.dirname(name)] += not reply
-        with self._lock, self._changing_disk():
-            changes = msgspec.convert(reply, list[Change])
-            changes = [x for x in changes if is_plain_name(x.name) and x.name not in self._latest]
-            for change in changes:
-                self._take(change)
-            self._show([change.name for change in changes])
-        return is_refused
-
-
-def _key(name: str) -> bytes:
-    """Stands for a name, so that a joiner learns none that isn't offered."""
-    return hashlib.sha256(os.fsencode(name)).digest()[:8]
+                self._lock.notify_all()

@@ -11,22 +11,21 @@ import contextlib
 import functools
 import os
 import re
-from collections import Counter
+from itertools import islice
 from pathlib import Path
 
 from thinwire._base.observing import explain
 from thinwire._base.secrets import KEY_FOLDERS
 from thinwire.hosts._files.bundle import Bundle
+from thinwire.hosts._files.changes import parents_of
 from thinwire.hosts._files.checkpoints import holds, holds_checkpoint, is_weights
 from thinwire.hosts._files.listing import send_options, some
 from thinwire.hosts._files.remarks import place_to_send
 from thinwire.hosts._files.selection import Selection, is_output_folder
-from thinwire.run._unedited._requests import CHECKPOINT_NAME, OF_ONE_HOST, WEIGHTS, Use
+from thinwire.hosts._files.uses import pieces_of
+from thinwire.run._unedited._requests import OF_ONE_HOST, WEIGHTS, Use, form_of
 
 _MAX_NAMES = 6
-
-_MANY = 3
-"""So many files of one kind in a folder are a data set."""
 
 _OF_SYSTEM = re.compile(r"/(etc|proc|sys|dev|usr)\b")
 
@@ -42,6 +41,7 @@ class Offers:
     Attributes:
         sends: False under --no-send.
         unchanged: The names of the files that joiners are known to have as they are.
+        folders: The names of those that joiners have from the start.
         selection: Names the paths, and knows those that are never sent.
     """
 
@@ -53,8 +53,9 @@ class Offers:
         self._began = began
         self._sent = {file.name for file in bundle.files}
         self.unchanged = set() if is_restarted else self._sent
+        self.folders = {folder for name in self._sent for folder in parents_of(name)}
+        self.folders |= {".", *bundle.folders, *map(self.name_of, bundle.outputs)}
         self._read: set[Path] = set()
-        self._above_read: set[Path] = set()
         self._seen: set[str] = set()
         self._listed: set[str] = set()
         self._missed: dict[Path, None] = {}
@@ -62,17 +63,16 @@ class Offers:
 
     def note(self, path: Path, use: Use) -> None:
         """Rank 0 uses this path."""
-        if use == "overwrite" or not os.path.exists(path) or self._is_sent(path):
+        if use in ("overwrite", "replace") or not os.path.exists(path) or self._is_sent(path):
             return
-        self._seen.update(map(_form, [path, *path.parents]))
+        self._seen.update(map(form_of, [path, *path.parents]))
         if use == "list":
-            self._listed.add(_form(path))
-        elif use in ("read", "append") and os.path.isfile(path):
+            self._listed.add(form_of(path))
+        elif use in ("read", "append", "edit", "command") and os.path.isfile(path):
             self._read.add(path)
-            self._above_read.update(path.parents)
         # Each rank may load its own part of a checkpoint.
         if (is_weights(path) or path.name == ".metadata") and path.parent != self.selection.root:
-            self._listed.add(_form(path.parent))
+            self._listed.add(form_of(path.parent))
 
     def unsent_in(self, folder: Path) -> list[Path]:
         """The entries that joiners haven't got, and that rank 0's evidence could offer."""
@@ -84,39 +84,45 @@ class Offers:
             return [x for x in paths if x.name[0] != "." or self._is_of_checkpoints(folder)]
         return []
 
-    def is_settled(self, path: Path, use: Use) -> bool:
-        """Whether a joiner needn't wait for further evidence about this use."""
-        if use != "list":
-            return self.is_offered(path)
-        # In any other folder, rank 0 may go on to read the files one after the other.
-        is_for_checkpoints = path == self.selection.root or self._is_of_checkpoints(path)
-        return is_for_checkpoints and _form(path) in self._listed
+    def is_listed(self, folder: Path) -> bool:
+        """Whether the evidence lets a joiner see the names in a folder."""
+        return form_of(folder) in self._listed
+
+    def may_be_seen(self, path: Path) -> bool:
+        """Whether a joiner may know that this exists. Secrets and hidden files seem not to."""
+        real = self.resolved(path)
+        is_hidden = any(part[0] == "." for part in self._parts_of(real))
+        return self.is_offered(path) or not (is_hidden or self.why_not(real))
 
     def is_offered(self, path: Path) -> bool:
-        """Whether the evidence lets a joiner have a file from before the run, or see a folder."""
+        """Whether the evidence lets a joiner have a file that the script hasn't written."""
         real = self.resolved(path)
-        is_seen = _form(path) in self._seen or _form(path.parent) in self._listed
-        if os.path.isdir(real):
-            is_wanted = real in self._above_read or (is_seen and holds(real, self._is_unsent))
-        elif real.name[0] == ".":
+        is_seen = form_of(path) in self._seen or form_of(path.parent) in self._listed
+        if real.name[0] == ".":
             is_wanted = is_seen and self._is_of_checkpoints(real.parent)
         else:
-            is_saved = WEIGHTS.search(real.name) or self._is_of_checkpoints(real.parent)
-            is_wanted = real in self._read or (is_seen and is_saved)
-        return bool(is_wanted) and not self.why_not(real)
+            is_saved = is_seen and (
+                WEIGHTS.search(real.name) or self._is_of_checkpoints(real.parent)
+            )
+            is_wanted = real in self._read or is_saved
+        return bool(is_wanted) and os.path.isfile(real) and not self.why_not(real)
 
-    def listing(self, folder: Path) -> list[Path]:
-        """The entries that a joiner's listing is to show."""
+    def is_named_as_output(self, name: str, is_new: bool) -> bool:
+        """Whether the program's code seems to write a path of this name, apart from its numbers.
+        Only that shows who has made a file that native code has opened and closed."""
+        bundle = self._bundle
+        pieces = pieces_of(name)
+        return bool(pieces) and pieces - bundle.written <= (bundle.passed if is_new else set())
+
+    def listing(self, folder: Path, limit: int) -> list[Path]:
+        """The entries that a joiner's listing shows, with at most so many that it can't get."""
         paths = self.unsent_in(folder)
         offered = set(filter(self.is_offered, paths))
-        lacking = [x for x in paths if x not in offered and x.suffix and os.path.isfile(x)]
-        if any(self.selection.name_of(x) not in self._sent_folders for x in {*paths} - offered):
+        others = [x for x in paths if x not in offered and self.name_of(x) not in self.folders]
+        if others:
             self.note_missed(folder, "list")
-        # Rank 0 may have looked at one sample, which must not pass for the whole data set.
-        kinds = Counter(path.suffix for path in lacking)
-        return [
-            x for x in sorted(offered) if kinds[x.suffix] < _MANY or CHECKPOINT_NAME.search(x.name)
-        ]
+        seen = filter(self.may_be_seen, others if self.is_listed(folder) else ())
+        return sorted([*offered, *islice(seen, max(0, limit))])
 
     def resolved(self, path: Path) -> Path:
         """The path without its links, unless they lead out of the project."""
@@ -170,11 +176,6 @@ class Offers:
 
     def _parts_of(self, path: Path) -> tuple[str, ...]:
         return Path(self.name_of(path)).parts
-
-    @functools.cached_property
-    def _sent_folders(self) -> set[str]:
-        folders = {name.rpartition("/")[0] for name in self._sent}
-        return {x.as_posix() for name in folders for x in (Path(name), *Path(name).parents)}
 
     def _is_sent(self, file: Path) -> bool:
         if self.selection.name_of(file) not in self._sent:
@@ -236,8 +237,3 @@ class Offers:
             )
         remedy = f"If the script needs that, start the run with {send_options(names[:_MAX_NAMES])}"
         return f"Joiners didn't get {listed}. {remedy}"
-
-
-def _form(path: Path) -> str:
-    """Equal for rank 0's part of a checkpoint and for another rank's, which differ by a number."""
-    return re.sub(r"\d+", "0", str(path))

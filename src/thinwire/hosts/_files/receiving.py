@@ -28,6 +28,7 @@ from thinwire._base.system.shell import command_line
 from thinwire.errors import InputError
 from thinwire.hosts._channel import Channel, EndedError, transferring
 from thinwire.hosts._files.contents import digest_of
+from thinwire.hosts._files.disk import remove_stand_in
 from thinwire.hosts._files.leftovers import ESCAPES
 from thinwire.hosts._files.listing import headed, listing, send_options, some, total
 from thinwire.hosts._files.packages import compare_packages
@@ -35,7 +36,7 @@ from thinwire.hosts._files.selection import MAX_BYTES, MAX_FILES
 from thinwire.hosts._files.sending import SMALL, host_name
 from thinwire.hosts._messages import File, Hello, Offer, Wanted
 from thinwire.hosts._version import code_version
-from thinwire.run._unedited._requests import RECEIVED
+from thinwire.run._unedited._requests import RECEIVED, SET_ASIDE
 from thinwire.units import format_size
 
 _LOCK = ".thinwire-lock"
@@ -102,18 +103,28 @@ class Receiver:
         if self._store is not None:
             self._store.release()
 
-    def tell_what_stays(self, may_be_resumed: bool) -> None:
+    def tell_what_stays(self, may_be_resumed: bool, only_here: Sequence[str] = ()) -> None:
         """Say which folders this join leaves on the disk.
 
-        With `may_be_resumed`, one may hold the only copy of a rank's part of a checkpoint.
+        Args:
+            may_be_resumed: Whether one may hold the only copy of a rank's part of a checkpoint.
+            only_here: The results of which the first host lacks this machine's version.
         """
         for folder in filter(Path.is_dir, self._used):
+            advice = (
+                "You may delete that folder" + ", unless you will resume this run" * may_be_resumed
+            )
+            if (folder / SET_ASIDE).exists():
+                advice = (
+                    f"Before you delete that folder, look at the older results in its {SET_ASIDE}"
+                )
             self._say(
                 f"the received files ({format_size(_size_of(folder))}) stay in {folder}, which "
-                f"speeds up the next run. You may delete that folder"
-                + ", unless you will resume this run"
-                * may_be_resumed
+                "speeds up the next run" + f". {advice}" * (not only_here)
             )
+        if only_here:
+            text = f"only this machine has its version of {some(only_here)}, so keep {self.folder}"
+            self._say(printable(text, lines=False))
 
     def fetch(self, channel: Channel) -> None:
         """Greet the first host, and take its only offer. Blocks."""
@@ -377,6 +388,8 @@ class _Folder:
         lacking = [
             index for index, file in enumerate(files) if not (file in in_use or self._has(file))
         ]
+        for index in lacking:
+            remove_stand_in(Path(self._inside(files[index].name)))  # of a join that was killed
         for name in offer.folders:
             with contextlib.suppress(OSError):  # the script says so if it needs the folder
                 os.makedirs(self._inside(name), exist_ok=True)

@@ -125,11 +125,17 @@ def _note_call(call: ast.Call, uses: Uses, no_values: set[ast.AST | None]) -> No
 def writes(call: ast.Call) -> bool:
     """Whether a call writes a file."""
     function = name_of(call.func)
-    if function != "open":
+    if function not in ("open", "File", "OSFile"):
         return _WRITER.fullmatch(function) is not None
     arguments = [*call.args, *(keyword.value for keyword in call.keywords)]
     modes = [x.value for x in arguments if type(x) is ast.Constant and type(x.value) is str]
     return any(re.fullmatch("[wax][bt]?", mode) for mode in modes)
+
+
+def pieces_of(*paths: str) -> set[str]:
+    """The parts of their last names between numbers, as a format string has them."""
+    names = (re.split(r"[/\\=]", path)[-1] for path in paths)
+    return {piece for name in names for piece in re.split(r"\d+", name) if piece}
 
 
 def name_of(expression: ast.AST) -> str:

@@ -1,6 +1,7 @@
 """What a failed joiner seems to lack, and the question whether to send it.
 
-A joiner's requests and its error only shape that question. Nothing goes without the user's yes.
+A joiner's requests and its error only shape that question. Nothing goes without the user's yes,
+apart from the files that rank 0 has open or mapped itself.
 """
 
 from __future__ import annotations

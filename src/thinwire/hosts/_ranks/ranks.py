@@ -137,6 +137,7 @@ class Ranks:
             self._kill()
             raise
         self.folder.first_runs = lambda: self.first_runs
+        self.folder.pids = [tree.process.pid for tree in self._trees]
         return self
 
     def _open_mailbox(self) -> None:
@@ -149,7 +150,7 @@ class Ranks:
         try:
             for file in (mailbox.alone, mailbox.stop, mailbox.saved, mailbox.rescue, *self._errors):
                 file.reserve()
-            self._of_folder = self.folder.open(mailbox, sum(start.processes))
+            self._of_folder = self.folder.open(mailbox, self._numbers)
         except OSError:
             self._scratch.remove()
             raise
@@ -299,6 +300,8 @@ class Ranks:
 
     def _with_advice(self, failure: Failure | None) -> Failure | None:
         """Add which files joiners lack."""
+        if failure is not None and (advice := self.folder.advice_on(failure.message)):
+            return failure._replace(message=f"{failure.message.rstrip('. ')}. {advice}")
         if failure is None or failure.needs_lost_rank or not (advice := self.mailbox.advice.read()):
             return failure
         if self._placement.start.host == 0 and not OF_RANKS.search(failure.message):

@@ -153,6 +153,7 @@ class Watch:
         self._files = files
         self._ending: set[Channel] = set()
         self._has_asked = False
+        self._has_ended_well = False
         self._silent: dict[Channel, float] = {}
         self._first_answers = first_answers
         self._are_weights_lost = False
@@ -179,6 +180,12 @@ class Watch:
                 self._ranks.stop(stop)
                 self._tell_of_weights(are_lost=False)
             raise
+        if self._is_first and self._has_ended_well:
+            if shortfall := self._ranks.folder.shortfall():
+                raise EndedError(
+                    f"the training has ended, but its results aren't whole: {shortfall}"
+                )
+            self._send_all(Done())
         return self._restart
 
     def _watch_to_end(self) -> None:
@@ -311,8 +318,7 @@ class Watch:
                 self._check_stalls()
             time.sleep(_TURN)
         log.follow()
-        if self._is_first:
-            self._send_all(Done())
+        self._has_ended_well = True
 
     def _check_ranks(self) -> None:
         # A joiner that is about to give its error has probably caused this host's.

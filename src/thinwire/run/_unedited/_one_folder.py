@@ -1,8 +1,9 @@
 """A rank's part in the rule: what a rank has written before a collective, all can read after it.
 
-This file only sees what the script does. It tells its launcher of each change, lets it catch up
-around each collective, and asks it before the script uses a path that is marked or missing. The
-launcher (`hosts/_files/folder.py`) does the rest, for all processes of its host.
+The launcher (`hosts/_files/folder.py`) finds the changes on the disk, for all processes of its
+host. A rank lets it catch up around each collective. The patches of Python's calls do what the disk
+can't: they have a large file fetched at its first use, and they show that the script, and not its
+user, is about to write a path.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import atexit
 import contextlib
 import functools
 import genericpath
+import glob
 import os
 import re
 import socket
@@ -18,8 +20,7 @@ import stat
 import sys
 import threading
 import traceback
-import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
@@ -29,18 +30,39 @@ import msgspec
 
 from thinwire._base import clock, log
 from thinwire._base.fibers import inside_backward
+from thinwire._base.file_accesses import NATIVE_WRITERS, named_in
 from thinwire._base.importing import when_imported
 from thinwire._base.patching import patch, substitute
-from thinwire._base.system.kind import in_forked_children
+from thinwire._base.system.kind import LINUX, in_forked_children
+from thinwire._base.system.opened import has_events
 from thinwire.loop.interface import Collective, Listener, observer
-from thinwire.run._file_accesses import NATIVE_WRITERS
 from thinwire.run._unedited import _requests as requests
 from thinwire.run._unedited._folder_order import Listing, patch_os
 from thinwire.run._unedited._mailbox import Mailbox
-from thinwire.run._unedited._requests import HELD, INTERVALS, UNSENT, UNSHOWN, Setup, Use
+from thinwire.run._unedited._requests import HELD, INTERVALS, LOOKS, UNSENT, UNSHOWN, Setup, Use
 from thinwire.wire._waiting import is_waiting, waits_for_ranks
 
-_NATIVE_READERS = ("torch.jit.load", "torch.from_file", "cv2.imread")
+_USES: dict[str, tuple[Use | None, ...]] = {
+    "os.access": ("stat",),
+    "os.readlink": ("probe",),
+    "os.truncate": ("edit",),
+    "os.mkdir": ("make",),
+    "os.symlink": (None, "make"),
+    "os.link": ("read", "make"),
+    **dict.fromkeys(("os.remove", "os.unlink", "os.rmdir", "shutil.rmtree"), ("remove",)),
+    **dict.fromkeys(("os.rename", "os.replace"), ("move", "replace")),
+    **dict.fromkeys(("torch.jit.load", "cv2.imread"), ("read",)),
+    "torch.from_file": ("edit",),
+    "_winapi.CopyFile2": ("read", "overwrite"),
+    **{name: (*[None] * position, "overwrite") for name, position in NATIVE_WRITERS.items()},
+}
+"""What these functions do with their first arguments."""
+
+_KEYWORDS = ("path", "filename", "f", "src"), ("dst", "filename")
+
+_OF_LINK_ITSELF = ("probe", "make", "remove", "move", "replace")
+
+_NOTES = requests.FILE_NOTE, requests.FOLDER_NOTE
 
 _WRAPPERS = (
     "thinwire._base.patching",
@@ -64,21 +86,6 @@ _exists = functools.partial(os.access, mode=os.F_OK)
 _lstat = os.lstat
 
 
-@dataclass
-class _Writer:
-    """A file that the script has opened, and may go on writing to.
-
-    Attributes:
-        signature: That of the file when the launcher was last told.
-        is_open: Whether the script still has it open.
-        is_mapped: Whether NumPy has mapped it, so that it may change after it is closed.
-    """
-
-    signature: tuple[int, ...]
-    is_open: Callable[[], bool]
-    is_mapped: bool
-
-
 class OneFolder:
     """Follows the script in one process.
 
@@ -97,7 +104,7 @@ class OneFolder:
         self._gives_evidence = rank == 0
         self._idle: list[socket.socket] = []
         self._thread = threading.local()
-        self._writers: dict[str, _Writer] = {}
+        self._barriers = requests.Rarity()
         self._used: set[tuple[str, Use]] = set()
         self._written_outside: set[str] = set()
         self._num_waiting = 0
@@ -106,36 +113,31 @@ class OneFolder:
     def install(self) -> contextlib.ExitStack:
         """Patch the functions by which scripts find, read and change files. Returns the undo."""
         arounds = {
-            "listdir": functools.partial(self._read, "list"),
+            "listdir": self._listdir,
             "scandir": self._scandir,
             "stat": functools.partial(self._stat, "stat"),
             "lstat": functools.partial(self._stat, "probe"),
-            "access": functools.partial(self._read, "stat"),
-            "readlink": functools.partial(self._read, "probe"),
             "open": self._os_open,
-            "truncate": functools.partial(self._change, "append"),
-            "mkdir": functools.partial(self._change, "overwrite"),
-            **dict.fromkeys(
-                ("remove", "unlink", "rmdir"), functools.partial(self._change, "probe")
-            ),
-            **dict.fromkeys(("rename", "replace", "link"), self._move),
-            "symlink": self._symlink,
+            "system": self._run_command,
         }
         undo = self._undo
         undo.callback(self._disconnect)
         for name, around in arounds.items():
             undo.callback(patch_os(name, around))
+        for target, uses in _USES.items():
+            around = functools.partial(self._call, uses)
+            if target.startswith("os."):
+                undo.callback(patch_os(target.removeprefix("os."), around))
+            else:
+                self._patch_later(target, around)
         for name in ("exists", "isdir", "isfile"):  # Windows has its own, which don't call os.stat
             undo.callback(substitute(f"os.path.{name}", getattr(genericpath, name)))
         undo.callback(observer.open.listen(Listener.ONE_DISK, self._open))
-        for target in _NATIVE_READERS:
-            self._patch_later(target, functools.partial(self._read, "read"))
-        for target, position in NATIVE_WRITERS.items():
-            self._patch_later(target, functools.partial(self._write_natively, position))
+        undo.callback(patch("subprocess.Popen.__init__", self._start_program))
         when_imported("safetensors", self._patch_safetensors)
         self._patch_later("multiprocessing.spawn.get_preparation_data", self._prepare_worker)
+        self._patch_later("multiprocessing.util.spawnv_passfds", self._start_fork_server)
         in_forked_children(self._after_fork)
-        undo.callback(self._tell_of_writers, are_closed=True)
         return undo
 
     def follow_collectives(self, size: int, mailbox: Mailbox) -> None:
@@ -157,7 +159,7 @@ class OneFolder:
         when_imported(target.rpartition(".")[0], apply)
 
     def _patch_safetensors(self, module: Any) -> None:
-        read = functools.partial(self._read, "read", getattr(module, "safe_open", None))
+        read = functools.partial(self._call, ("read",), getattr(module, "safe_open", None))
 
         class SafeOpen:  # libraries name it in annotations, where a function would fail
             def __new__(cls, *args: Any, **kwargs: Any) -> Any:
@@ -173,10 +175,16 @@ class OneFolder:
         """A spawned worker unpickles this before anything of the script's."""
         return plain(name) | {"thinwire": _InWorker(self._setup, self._rank)}
 
+    def _start_fork_server(self, plain: Any, python: Any, words: list[str], *more: Any) -> Any:
+        """It imports the script, whose `from` imports must find the patches in place."""
+        setup = msgspec.json.encode(self._setup)
+        first = f"from {__name__} import follow_worker; follow_worker({setup!r}, {self._rank}); "
+        is_code = re.compile(r"(import sys; )?from multiprocessing\.forkserver import main").match
+        return plain(python, [first + x if is_code(os.fsdecode(x)) else x for x in words], *more)
+
     def _after_fork(self) -> None:
         """A worker must not use its parent's connections, and its samples are no other rank's."""
         self._close_connections()
-        self._writers = {}
         self._gives_evidence = False
 
     # Collectives.
@@ -184,24 +192,43 @@ class OneFolder:
     def _on_collective(self, plain: Callable[[Collective], Any], call: Collective) -> Any:
         # On an accelerator backward has a thread of its own, so not all ranks would count it.
         is_of_all = "send" not in call.name and call.spans(self._size) and not inside_backward()
-        return self._around_meeting(functools.partial(plain, call), is_of_all)
+        is_barrier = "barrier" in call.name
+        return self._around_meeting(functools.partial(plain, call), is_of_all, is_barrier)
 
     def meet(self, plain: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """Make a call in which all ranks take part. Blocks."""
-        return self._around_meeting(functools.partial(plain, *args, **kwargs), is_of_all=True)
+        """Make a call in which all ranks take part, and which counts as a barrier. Blocks."""
+        return self._around_meeting(functools.partial(plain, *args, **kwargs), True, True)
 
-    def _around_meeting(self, call: Callable[[], Any], is_of_all: bool) -> Any:
-        if self._writers:
-            self._tell_of_writers()
-        if self._board[UNSENT]:
-            self._ask("flush")
+    def _around_meeting(self, call: Callable[[], Any], is_of_all: bool, is_barrier: bool) -> Any:
+        # Scripts mostly hand files over at barriers, so the launcher takes more time at those.
+        is_rare = is_barrier and self._barriers.is_rare()
+        interval = self._board[INTERVALS + self._rank]
+        # In this order, since the launcher sets the flag before it reads the notifications.
+        if is_rare or has_events(self._notifications) or self._board[UNSENT]:
+            self._ask("flush", interval, is_rare)
         result = call()
-        interval = self._board[INTERVALS + self._rank] + 1
         if is_of_all:
-            self._board[INTERVALS + self._rank] = interval
-        if self._board[UNSHOWN]:
-            self._ask("show", interval)
+            self._board[INTERVALS + self._rank] = interval + 1
+        if is_rare or self._board[UNSHOWN]:
+            self._ask("show", interval + 1, is_rare)
         return result
+
+    @functools.cached_property
+    def _notifications(self) -> int:
+        """The launcher's descriptor, by which a quiet disk costs a collective no request."""
+        if not LINUX:
+            return -1
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+            sock.bind("")  # the system chooses a name
+            if not self._ask("lend_notifications", sock.getsockname()):
+                return -1
+            descriptor = socket.recv_fds(sock, 1, 1, socket.MSG_CMSG_CLOEXEC)[1][0]
+        self._undo.callback(self._give_back, descriptor)
+        return descriptor
+
+    def _give_back(self, descriptor: int) -> None:
+        self._notifications = -1
+        os.close(descriptor)
 
     def _look_whether_waiting(self, script: int) -> None:
         frame = sys._current_frames().get(script) if self._board[HELD] else None
@@ -212,29 +239,43 @@ class OneFolder:
 
     # The script's calls.
 
-    def _read(self, use: Use, plain: Any, *args: Any, **kwargs: Any) -> Any:
-        key = next((key for key in ("path", "filename", "f") if key in kwargs), "")
-        if key and not args:
-            args = (kwargs.pop(key),)
-        path = args[0] if args and args[0] is not None else "."
-        if (place := self._place(path, use != "probe", kwargs)) is None:
-            return plain(*args, **kwargs)
-        self._before(place, use)
-        return plain(place.given, *args[1:], **kwargs)
+    def _call(self, uses: tuple[Use | None, ...], plain: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if any(kwargs[key] is not None for key in kwargs if "dir_fd" in key):
+            return plain(*args, **kwargs)  # the path is unknown
+        arguments = list(args)
+        for position, use in enumerate(uses):
+            if use and position < len(args):
+                arguments[position] = self._using(args[position], use)
+            elif use:
+                for key in kwargs.keys() & _KEYWORDS[position]:
+                    kwargs[key] = self._using(kwargs[key], use)
+        return plain(*arguments, **kwargs)
+
+    def _using(self, path: Any, use: Use) -> Any:
+        """Prepare a use. Returns what the script's call is to get. Blocks."""
+        if (place := self._place(path, use not in _OF_LINK_ITSELF)) is not None:
+            self._before(place, use)
+            return place.given
+        if use not in LOOKS and use not in ("remove", "move"):
+            self._note_outside(path)
+        return path
+
+    def _listdir(self, plain: Any, path: Any = None) -> list[Any]:
+        given = self._using("." if path is None else path, "list")
+        return [name for name in plain(given) if name not in _NOTES]
 
     def _scandir(self, plain: Any, path: Any = None) -> Any:
         if (place := self._place("." if path is None else path)) is None:
             return plain(path)
         self._before(place, "list")
-        entries = plain(path and place.given)
-        if not _exists(requests.marks_in(self._setup.state, place.real)):
-            return entries
-        with entries:
-            return Listing(list(map(_Entry, entries)))
+        has_marks = _exists(requests.marks_in(self._setup.state, place.real))
+        with plain(path and place.given) as listing:
+            entries = [entry for entry in listing if entry.name not in _NOTES]
+        return Listing([_Entry(x) if has_marks or x.is_symlink() else x for x in entries])
 
     def _stat(self, use: Use, plain: Any, path: Any, **options: Any) -> os.stat_result:
         use = use if options.get("follow_symlinks", True) else "probe"
-        if (place := self._place(path, use != "probe", options)) is None:
+        if options.get("dir_fd") is not None or not (place := self._place(path, use != "probe")):
             return plain(path, **options)
         facts = self._before(place, use)
         status = plain(place.given, **options)
@@ -244,74 +285,62 @@ class OneFolder:
         if not isinstance(mode, str):
             return plain(file, mode, *args, **kwargs)
         # `tempfile` passes a folder with an opener, which then calls `os.open`.
-        writes = ("r" not in mode or "+" in mode) and not kwargs.get("opener")
-        if (place := self._place(file)) is None:
-            if writes:
-                self._note_outside(file)
+        if kwargs.get("opener"):
             return plain(file, mode, *args, **kwargs)
-        self._before(place, "read" if "r" in mode else "overwrite" if "w" in mode else "append")
-        stream = plain(place.given, mode, *args, **kwargs)
-        if writes:
-            self._opened(place.real, mode, stream)
-        return stream
+        if "+" in mode and "a" in mode:
+            file = self._using(file, "read")
+        uses: dict[str, Use] = {"x": "make", "w": "overwrite", "a": "append"}
+        for letter in uses.keys() & set(mode):
+            file = self._using(file, uses[letter])
+        if "+" in mode and "a" not in mode:  # it may get mapped
+            file = self._using(file, "edit")
+        elif "r" in mode:
+            file = self._using(file, "read")
+        return plain(file, mode, *args, **kwargs)
 
     def _os_open(self, plain: Any, path: Any, flags: int, *args: Any, **options: Any) -> int:
-        if (place := self._place(path, True, options)) is None:
-            return plain(path, flags, *args, **options)
-        mode = "w" if flags & (os.O_TRUNC | os.O_EXCL) else "a" if flags & os.O_CREAT else "r+"
-        self._before(place, {"w": "overwrite", "a": "append"}.get(mode, "read"))  # pyright: ignore
-        descriptor = plain(place.given, flags, *args, **options)
-        if flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT):
-            self._opened(place.real, mode, None)
-        return descriptor
+        uses: dict[int, Use] = {
+            os.O_EXCL: "make",
+            os.O_TRUNC: "overwrite",
+            os.O_APPEND: "append",
+            os.O_WRONLY | os.O_RDWR | os.O_CREAT: "edit",
+        }
+        flag = next((flag for flag in uses if flags & flag), 0)
+        use = uses.get(flag, "read")
+        return self._call((use,), plain, path, flags, *args, **options)
 
-    def _write_natively(self, position: int, plain: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if len(args) <= position:
-            return plain(*args, **kwargs)
-        if (place := self._place(args[position])) is None:
-            self._note_outside(args[position])
-            return plain(*args, **kwargs)
-        self._before(place, "overwrite")
-        writer = plain(*args[:position], place.given, *args[position + 1 :], **kwargs)
-        self._opened(place.real, "w", writer if hasattr(writer, "__exit__") else None)
-        return writer
+    def _start_program(
+        self, plain: Any, process: Any, args: Any, *more: Any, **options: Any
+    ) -> Any:
+        self._name_paths(args if isinstance(args, list | tuple) else [args], options.get("cwd"))
+        return plain(process, args, *more, **options)
 
-    def _change(self, use: Use, plain: Any, path: Any, *args: Any, **options: Any) -> None:
-        # `shutil.rmtree` goes by descriptors, and names only its outermost folder, which is enough.
-        if (place := self._place(path, use == "append", options)) is None:
-            return plain(path, *args, **options)
-        if use != "overwrite":  # a missing parent is an error that `Path.mkdir` waits for
-            self._before(place, use)
-        plain(place.given, *args, **options)
-        self._tell(place.real)
+    def _run_command(self, plain: Any, command: Any) -> int:
+        self._name_paths([command], None)
+        return plain(command)
 
-    def _move(self, plain: Any, src: Any, dst: Any, **options: Any) -> None:
-        source, target = self._place(src, False, options), self._place(dst, False, options)
-        if source is not None:
-            self._before(source, "move")
-        if target is not None:
-            self._before(target, "overwrite")
-        else:
-            self._note_outside(dst)
-        plain(source.given if source else src, target.given if target else dst, **options)
-        if source and target and source.real in self._writers:
-            self._writers[target.real] = self._writers.pop(source.real)
-        for place in filter(None, (target, source)):
-            self._tell(place.real, is_tree=True)
-
-    def _symlink(self, plain: Any, src: Any, dst: Any, *args: Any, **options: Any) -> None:
-        if (place := self._place(dst, False, options)) is None:
-            return plain(src, dst, *args, **options)
-        plain(src, place.given, *args, **options)
-        self._tell(place.real)
+    def _name_paths(self, command: Sequence[Any], folder: Any) -> None:
+        """Have all that another program is given fetched, since it can't ask."""
+        if not self._is_followed(command[0] if command else None) or not script_calls():
+            return
+        with contextlib.suppress(OSError, TypeError, ValueError):  # the call will say so
+            for access in named_in(command, folder):
+                word = re.escape(os.path.basename(access.path))
+                appends = re.search(
+                    rf"(>>|\btee -a)\s*(\S*[/\\'\"])?{word}(?![\w./-])", access.source
+                )
+                is_pattern = re.search(r"[*?]", access.path)
+                for path in glob.glob(access.path) if is_pattern else [access.path]:
+                    # The program may remove a link, or write to its target.
+                    places = self._place(path, follows_link=False), self._place(path)
+                    for place in {x.real: x for x in places if x}.values():
+                        self._before(place, "append" if appends else "command")
 
     # Paths.
 
-    def _place(self, path: Any, follows_link: bool = True, options: Any = None) -> _Place | None:
+    def _place(self, path: Any, follows_link: bool = True) -> _Place | None:
         """None for a path that only this host has."""
         if not self._is_followed(path):
-            return None
-        if options and any(options[key] is not None for key in options if "dir_fd" in key):
             return None
         with self._inside(), contextlib.suppress(OSError, ValueError):  # the call will say so
             text = os.fsdecode(path)
@@ -377,21 +406,21 @@ class OneFolder:
     # The launcher.
 
     def _before(self, place: _Place, use: Use) -> Any:
-        """Have a path brought up to date, if it may not be. Blocks.
+        """Announce a write, or have a path brought up to date if it may not be. Blocks.
 
         Returns:
             The size and the times of a file that stays on another host for now, or None.
         """
         path = place.real
+        interval = self._board[INTERVALS + self._rank]
+        evidence = place.absolute if self._gives_evidence else ""
+        if use not in LOOKS:
+            request = "use" if script_calls() else "write_privately"
+            return self._ask(request, path, use, interval, evidence)
         is_joiner = bool(self._setup.first_top)
-        if _exists(requests.mark_of(self._setup.state, path)):
-            is_news = True
-        elif use == "overwrite" and _exists(os.path.dirname(path)):
-            is_news = False
-        elif use in ("list", "move") or not _exists(path):
-            is_news = use == "move" or is_joiner or bool(self._board[UNSHOWN])
-        else:
-            is_news = False
+        is_news = _exists(requests.mark_of(self._setup.state, path))
+        if not is_news and (use == "list" or not _exists(path)):
+            is_news = is_joiner or bool(self._board[UNSHOWN])
         if self._gives_evidence:
             is_telling = path.removeprefix(self._roots[0]).replace(os.sep, "/") not in self._sent
         else:
@@ -401,22 +430,7 @@ class OneFolder:
             return None
         if is_first_use:
             self._used.add((place.absolute, use))
-        interval = self._board[INTERVALS + self._rank]
-        return self._ask("use", path, use, interval, place.absolute if self._gives_evidence else "")
-
-    def _opened(self, path: str, mode: str, stream: Any) -> None:
-        if not script_calls():
-            return
-        handle = (lambda: None) if stream is None else weakref.ref(stream)
-        # NumPy closes a file that it has mapped. Its default mode can write, but seldom does.
-        is_mapped = "+" in mode and script_calls() == "numpy"
-        self._writers[path] = _Writer(
-            requests.signature(path), lambda: not getattr(handle(), "closed", True), is_mapped
-        )
-        if "r" not in mode:
-            self._tell(path, appends="a" in mode)
-        if stream is not None:  # no collective may follow, as in a worker
-            weakref.finalize(stream, self._tell_of_writer, path).atexit = False
+        return self._ask("use", path, use, interval, evidence)
 
     def _note_outside(self, path: Any) -> None:
         """The script writes to a path that only this host has. The first host will name it."""
@@ -429,33 +443,9 @@ class OneFolder:
                 self._written_outside.add(absolute)
                 self._ask("outside", absolute)
 
-    def _tell_of_writers(self, are_closed: bool = False) -> None:
-        for path in list(self._writers):
-            self._tell_of_writer(path, are_closed)
-
-    def _tell_of_writer(self, path: str, is_closed: bool = False) -> None:
-        """Tell the launcher if the file has been written to or closed since the last time."""
-        if (writer := self._writers.get(path)) is None:
-            return
-        if (is_closed or not writer.is_open()) and not writer.is_mapped:
-            self._writers.pop(path, None)
-        if (signature := requests.signature(path)) != writer.signature:
-            writer.signature = signature
-            self._tell(path, appends=not writer.is_mapped, is_due=True)
-        elif path not in self._writers:
-            self._ask("closed", path)
-
-    def _tell(
-        self, path: str, is_tree: bool = False, appends: bool = False, is_due: bool = False
-    ) -> None:
-        if is_due or script_calls():
-            is_open = path in self._writers and self._writers[path].is_open()
-            interval = self._board[INTERVALS + self._rank]
-            self._ask("changed", path, interval, is_tree, appends, is_open)
-
     @waits_for_ranks
     def _ask(self, *request: Any) -> Any:
-        """Any thread may call, also from a finalizer, so each call takes an idle connection."""
+        """Any thread may call, so each call takes an idle connection."""
         # A transfer is no part of the steps by which `auto` and the shares judge this host.
         with self._inside(), clock.setting_up():
             sock = None
@@ -515,16 +505,26 @@ class _Place(msgspec.Struct):
 
 
 class _Entry:
-    """An entry of `os.scandir` that may be a placeholder, whose own status would be wrong."""
+    """An entry of `os.scandir` that may be a stand-in, whose own status would be wrong."""
 
     def __init__(self, entry: os.DirEntry[str]):
         self._entry = entry
+        note = os.path.join(os.fsdecode(entry.path), requests.FILE_NOTE)
+        self._stands_in = entry.is_dir() and _exists(note)  # now, before the file may come
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._entry, name)
 
     def __fspath__(self) -> str:
         return self._entry.path
+
+    def is_dir(self, *, follow_symlinks: bool = True) -> bool:
+        return self._entry.is_dir(follow_symlinks=follow_symlinks) and not self._stands_in
+
+    def is_file(self, *, follow_symlinks: bool = True) -> bool:
+        if self._entry.is_dir(follow_symlinks=follow_symlinks):
+            return self._stands_in
+        return self._entry.is_file(follow_symlinks=follow_symlinks)
 
     def stat(self, *, follow_symlinks: bool = True) -> os.stat_result:
         return os.stat(self._entry.path, follow_symlinks=follow_symlinks)
@@ -536,11 +536,13 @@ class _InWorker:
     rank: int
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _follow_worker, (self.setup, self.rank)
+        return follow_worker, (msgspec.json.encode(self.setup), self.rank)
 
 
-def _follow_worker(setup: Setup, rank: int) -> None:
-    folder = OneFolder(setup, rank)
+@functools.cache  # a fork server's children have it already
+def follow_worker(setup: bytes, rank: int) -> None:
+    """Begin in a process that a rank has started by `multiprocessing`."""
+    folder = OneFolder(msgspec.json.decode(setup, type=Setup), rank)
     folder._after_fork()
     atexit.register(folder.install().close)
 
@@ -569,19 +571,19 @@ def meet_ranks(call: Callable[[], Any]) -> Any:
     return _followed[0].meet(call) if _followed else call()
 
 
-def script_calls() -> str:
-    """The package that has called a patched function; empty for thinwire and for an import."""
+def script_calls() -> bool:
+    """Whether the script's code has called a patched function, and not thinwire or an import."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and not sys.is_finalizing():
         module = str(frame.f_globals.get("__name__"))
         if module not in _WRAPPERS:
             if module.startswith(_NOT_THE_SCRIPT):
-                return ""
-            if (package := module.partition(".")[0]) not in sys.stdlib_module_names:
-                return package
+                return False
+            if module.partition(".")[0] not in sys.stdlib_module_names:
+                return True
         frame = frame.f_back
     # As in a thread that runs `shutil.copy` for the script.
-    return "" if sys.is_finalizing() else "threading"
+    return not sys.is_finalizing()
 
 
 def _with_slashes(path: str) -> str:
@@ -590,11 +592,12 @@ def _with_slashes(path: str) -> str:
 
 
 def _with_facts(status: os.stat_result, size: int, modified: int, changed: int) -> os.stat_result:
-    """The status with another host's size and times, by which a script may choose the newest."""
+    """A file's status with another host's size and times, by which a script may choose one."""
     fields = {name: getattr(status, name) for name in dir(status) if name.startswith("st_")}
     times = {"st_mtime": modified, "st_ctime": changed}
     further = {name: fields[name] for name in fields if name not in os.stat_result.__match_args__}
     further |= {name: moment * 1e-9 for name, moment in times.items()}
     further |= {f"{name}_ns": moment for name, moment in times.items()}
     seconds = (moment // 10**9 for moment in times.values())
-    return os.stat_result((*status[:6], size, status[7], *seconds), further)
+    mode = stat.S_IFREG | 0o644
+    return os.stat_result((mode, *status[1:6], size, status[7], *seconds), further)

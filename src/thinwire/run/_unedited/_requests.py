@@ -13,8 +13,9 @@ import mmap
 import os
 import re
 import socket
+import time
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Literal
+from typing import Any, Literal, get_args
 
 import msgspec
 
@@ -39,20 +40,37 @@ CHECKPOINT_NAME = re.compile(
     re.I,
 )
 
+FILE_NOTE = "thinwire-lacks-this-file"
+FOLDER_NOTE = "thinwire-lacks-files-of-this-folder"
+"""A *stand-in* for another host's file is a folder with the first of these files. Nothing can open
+it as a file, not even as root. A library that reads all files of a folder would pass over a broken
+link or a hidden file, but fails on these. Python's listings leave them out."""
+
 OF_ONE_HOST = re.compile(
-    r"(^|[/\\])(__pycache__|site-packages|\.git|\.set-aside|\.thinwire-[^/\\]*|(models|datasets)--"
-    r"[^/\\]*|thinwire_\d+(\.\d+)?\.pt|[^/\\]*\.lock)([/\\]|$)|[\0\ud800-\udfff]"
+    r"(^|[/\\])(__pycache__|site-packages|\.git|\.set-aside|(\.thinwire|thinwire-lacks)-[^/\\]*|"
+    r"(models|datasets)--[^/\\]*|thinwire_\d+(\.\d+)?\.pt|[^/\\]*\.lock)([/\\]|$)"
+    r"|[\0\ud800-\udfff]"
 )
 """Paths that never travel during a run. Each host loads a base model from the hub, also into a
 `cache_dir` of the project, and thinwire sends a rank's state by itself."""
 
-Use = Literal["probe", "stat", "list", "read", "append", "overwrite", "move"]
-"""What a script is about to do with a path. A probe needs no content, as in `os.lstat`."""
+Look = Literal["probe", "stat", "list", "read"]
+"""A probe needs no content, as in `os.lstat`."""
+
+Write = Literal["make", "overwrite", "append", "edit", "remove", "move", "replace", "command"]
+""""make" fails if the path exists, and "replace" is the target of a move. A command is another
+program that gets the path, and may do anything with it."""
+
+Use = Look | Write
+"""What a script is about to do with a path."""
+
+LOOKS = get_args(Look)
+WITHOUT_CONTENT = ("probe", "make", "remove")
 
 UNSENT, UNSHOWN, HELD, INTERVALS = range(4)
 """The places on the `Board`:
 
-* whether some host doesn't know yet of a change here;
+* whether some host may not know yet of a change here, apart from the system's unread notifications;
 * whether a change of another host isn't on this disk yet;
 * whether a joiner waits to see if rank 0 uses a file too. Rank 0 resets that when it waits itself;
 * for each rank, its *interval*, which is the number of collectives that it has made.
@@ -64,6 +82,10 @@ _stat = os.stat  # a rank patches that name
 class UnavailableError(ThinwireError):
     """A file's current content can't be had. It is no `OSError`, which scripts take for "not there"
     and go on."""
+
+
+class RefusedError(UnavailableError):
+    """Its owner keeps the file on purpose, as it keeps a secret."""
 
 
 class Setup(msgspec.Struct):
@@ -95,6 +117,30 @@ class Board:
         """Let go of the file, since Windows deletes none that is mapped."""
         # The mapping ends with its last reference. Another thread may still be reading from it.
         self.values = memoryview(bytearray(self.values)).cast("q")
+
+
+class Rarity:
+    """Tells events that are rare, and so may take a round trip each, from those of every step."""
+
+    _REST = 5.0
+    _BURST = 20
+    """So many may follow each other, each within so many seconds, as before the training."""
+
+    def __init__(self) -> None:
+        self._last = 0.0
+        self._count = 0
+
+    def is_rare(self) -> bool:
+        """Count an event."""
+        now = time.monotonic()
+        self._count = self._count + 1 if now - self._last < self._REST else 1
+        self._last = now
+        return self._count <= self._BURST
+
+
+def form_of(path: object) -> str:
+    """Equal for paths that differ only by numbers, such as those of ranks or of steps."""
+    return re.sub(r"\d+", "0", str(path))
 
 
 def marks_in(state: str, folder: str) -> str:

@@ -86,7 +86,7 @@ class Start:
             seeding.install()
         store = self.store = launchers_store()
         is_joiner = os.environ.get("GROUP_RANK") != "0"
-        # First, so that the order below holds for placeholders too.
+        # First, so that the order below holds for stand-ins too.
         project = follow_script(rank(), size(), self._mailbox)
         arguments = [*self._arguments, *project]  # the project's folder is listed alike too
         if store is not None and rank() == 0:
