@@ -160,7 +160,8 @@ def environment_of(
         **settings,
     }
     # A program's own packages would change what other programs find, or clash with theirs.
-    sites = (setup.clones / f"site-{name}", setup.clones / "site")
+    # thinwire takes a package for an installed library only in a folder of the last name.
+    sites = [setup.clones / folder for folder in (f"site-{name}", "site", "site-packages")]
     path = os.pathsep.join(map(str, (SHIM, setup.source, *sites)))
     state = setup.logs / "state"  # thinwire writes the details of an error there
     own = {"SHIM": json.dumps(shim), "PYTHONPATH": path, "XDG_STATE_HOME": str(state)}

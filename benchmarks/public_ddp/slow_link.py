@@ -6,11 +6,11 @@
     python benchmarks/public_ddp/slow_link.py table
 
 slow_link.md describes the setting and the rule. CLONES is as for unequal_batches.py, and
-CLONES/site needs these packages too:
+CLONES/site-packages needs these packages too:
 
-    pip install --target CLONES/site --no-deps diffusers==0.44.0 importlib-metadata zipp \\
-        ultralytics==8.4.190 ultralytics-thop opencv-python-headless polars polars-runtime-32 \\
-        matplotlib contourpy cycler fonttools kiwisolver pyparsing
+    pip install --target CLONES/site-packages --no-deps diffusers==0.44.0 importlib-metadata \\
+        zipp ultralytics==8.4.190 ultralytics-thop opencv-python-headless polars \\
+        polars-runtime-32 matplotlib contourpy cycler fonttools kiwisolver pyparsing
 
 `run` makes torchrun's missing seeds, and thinwire's runs that are not yet stored for today's code.
 So a stopped run resumes. `pairs` does the same for eight seeds on both sides, and doesn't stop the

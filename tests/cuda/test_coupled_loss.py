@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from thinwire.loop.batches._coupling import couples_samples
+from thinwire.loop.batches._coupling import COUPLED, loss_obstacle
 from thinwire.testing.processes import run_processes
 
 pytestmark = pytest.mark.device
@@ -16,9 +16,9 @@ def check(rank, size):
         errors = net(torch.randn(8, 6).cuda()).float().square()
     losses = errors.mean(), errors.mean().sqrt()
     state = torch.cuda.get_rng_state()
-    verdicts = [couples_samples([2.0**16 * loss], 8) for loss in losses]
+    verdicts = [loss_obstacle([2.0**16 * loss], 8) for loss in losses]
     return verdicts, torch.equal(torch.cuda.get_rng_state(), state)
 
 
 def test_a_scaled_loss_in_float16_is_checked_without_a_draw_from_the_gpus_generator():
-    assert run_processes(check, 1, deadline=120) == [([False, True], True)]
+    assert run_processes(check, 1, deadline=120) == [([None, COUPLED], True)]

@@ -2,7 +2,7 @@
 
 import contextlib
 import dataclasses
-from types import SimpleNamespace
+from types import ModuleType
 
 import pytest
 import torch
@@ -41,7 +41,8 @@ def unequal(parts=None, seconds=(0.01, 0.03, 0.02), *, invited=True, exchange=0.
     """Within, a sample takes rank r `run.seconds[r]`, and a pass `run.fixed[r]` more. The script's
     model reports its samples by `run.compute`. Afterwards `run.told` has rank 0's words."""
     rank = dist.get_rank()
-    run = SimpleNamespace(seconds=list(seconds), fixed=[0.0] * 3, now=0.0, launcher=Launcher())
+    run = ModuleType("run")  # as a library's object, whose clock is no total of the script
+    vars(run).update(seconds=list(seconds), fixed=[0.0] * 3, now=0.0, launcher=Launcher())
 
     def compute(samples):
         run.now += run.fixed[rank] + samples * run.seconds[rank]

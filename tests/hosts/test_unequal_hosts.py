@@ -14,6 +14,7 @@ SCRIPT = """
 import copy, json, math, pathlib, sys, time, torch, torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 from thinwire.loop.core._timing import StepTimer
+from thinwire.loop.launch import current_launch
 
 dist.init_process_group("gloo")
 rank, habit, clock = dist.get_rank(), sys.argv[1], [0.0]
@@ -42,7 +43,7 @@ def loss_of(output, y):
         dist.all_gather([torch.empty_like(y), torch.empty_like(y)], y)
     return as_under_ddp(output, y)
 
-step, sizes, errors = 0, [], []
+step, seen, sizes, errors = 0, 0, [], []
 try:
     for epoch in range(2):
         for sampler in (loader.sampler, *samplers):
@@ -66,6 +67,7 @@ try:
             optimizer.step()
             dist.all_reduce(loss.detach().clone())
             step += 1
+            seen += 2 * len(x) * (habit == "count")
             sizes.append(len(x))
             x, y = data[row.flatten()]
             as_under_ddp(torch.nn.functional.linear(x, before.weight, before.bias), y).backward()
@@ -73,7 +75,8 @@ try:
             errors.append(error.abs().max().item())
 finally:
     dist.destroy_process_group()
-pathlib.Path(f"end-{rank}.json").write_text(json.dumps({"sizes": sizes, "errors": errors}))
+end = {"sizes": sizes, "errors": errors, "settings": dict(current_launch().settings)}
+pathlib.Path(f"end-{rank}.json").write_text(json.dumps(end))
 """
 
 
@@ -114,6 +117,7 @@ def test_the_faster_host_gets_more_of_ddps_batch_by_default(pcs, habit):
         ("joiner's shape", r"rank 1 on joiner: RuntimeError: shape"),
         ("skip", "skips a batch of another size"),
         ("break", "skips a batch of another size"),
+        ("count", "`seen` in train.py grows with the batch"),
     ],
 )
 def test_a_script_that_fails_the_trial_starts_again_with_equal_batches(pcs, habit, cause):
@@ -124,8 +128,11 @@ def test_a_script_that_fails_the_trial_starts_again_with_equal_batches(pcs, habi
         (line,) = [line for line in pc.output.splitlines() if "starts again" in line]
         assert re.search(cause, line), pc.output
     (folder,) = (pcs[0].folder / "runs").iterdir()
-    assert [run.status for run in read_record(folder).runs] == ["ok"]
+    (run,) = read_record(folder).runs
+    assert run.status == "ok"
     assert not list(pcs[0].folder.glob("rescued-*"))
+    # More steps for the faster host would spoil a count too.
+    assert (end["settings"] == {"pace": "equal"}) == (habit == "count")
 
 
 OWN_FOLDER = SCRIPT.replace(

@@ -2,6 +2,7 @@
 
 import copy
 
+import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
@@ -11,7 +12,7 @@ from torch.utils.checkpoint import checkpoint
 
 from thinwire._base import log
 from thinwire.loop.batches import _coupling
-from thinwire.loop.batches._coupling import couples_samples
+from thinwire.loop.batches._coupling import UNSEEN, WEIGHTED, loss_obstacle
 
 WIDTH = 16
 
@@ -22,6 +23,12 @@ def no_check_gives_up(monkeypatch):
         raise error
 
     monkeypatch.setattr(log.writing, "tolerated", fail)
+
+
+def couples_samples(losses, size):
+    obstacle = loss_obstacle(losses, size, loaded=[])
+    assert obstacle in (None, _coupling.COUPLED)
+    return obstacle is not None
 
 
 class Batch:
@@ -299,9 +306,11 @@ ENCODERS = {
 }
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(x, marks=[pytest.mark.slow] * (x == "compiled")) for x in ENCODERS]
-)
+def named(table):
+    return [pytest.param(x, marks=[pytest.mark.slow] * (x == "compiled")) for x in table]
+
+
+@pytest.mark.parametrize("name", named(ENCODERS))
 def test_the_check_changes_no_gradient_buffer_or_random_number(name):
     def step(checks):
         net, batch = Net(), Batch(8)
@@ -312,6 +321,87 @@ def test_the_check_changes_no_gradient_buffer_or_random_number(name):
         return copy.deepcopy([gradients, list(net.buffers()), torch.rand(4)])
 
     torch.testing.assert_close(step(checks=True), step(checks=False), rtol=0, atol=0)
+
+
+def squares(net, x):
+    return net(x).square()
+
+
+HIDDEN = {
+    "a function of its own": lambda net, x: Once.apply(squares(net, x).mean()),
+    "its terms": lambda net, x: Once.apply(squares(net, x).mean(1)).mean(),
+    "scores of pairs": lambda net, x: Once.apply(net(x) @ net(x).T).logsumexp(1).mean(),
+    "checkpointed": lambda net, x: checkpoint(squares, net, x, use_reentrant=False).mean(),
+    "reentrant": lambda net, x: checkpoint(
+        lambda x: squares(net, x).mean(), x.requires_grad_(), use_reentrant=True
+    ),
+    "no single number": squares,
+    "compiled": lambda net, x: torch.compile(lambda: squares(net, x).mean(), backend="aot_eager")(),
+}
+
+
+@pytest.mark.parametrize("name", named(HIDDEN))
+def test_a_loss_that_the_check_cannot_see_is_an_obstacle(name):
+    assert loss_obstacle([HIDDEN[name](Net(), Batch(8).x)], 8) is UNSEEN
+
+
+@pytest.mark.parametrize("name", named(ENCODERS))
+def test_a_plain_loss_after_a_model_that_the_check_cannot_see_passes(name):
+    batch = Batch(8)
+    assert loss_obstacle([F.cross_entropy(ENCODERS[name](Net(), batch.x), batch.y)], 8, []) is None
+
+
+def test_a_fused_layer_that_gives_each_tokens_term_passes():
+    net, batch = Net(), Batch(8)
+    assert loss_obstacle([Once.apply(net.hidden(batch.tokens).sum(2).flatten()).mean()], 8) is None
+
+
+def standard(rewards):
+    return (rewards - rewards.mean()) / (rewards.std() + 1e-8)
+
+
+ADVANTAGES = {
+    "standardized": standard,
+    "centred": lambda r: r - r.mean().item(),
+    "scaled": lambda r: r / r.std(correction=0),
+    "in NumPy": lambda r: torch.from_numpy(r.numpy() - np.mean(r.numpy())),
+    "in groups": lambda r: (r.view(-1, 4) - r.view(-1, 4).mean(1, keepdim=True)).flatten(),
+    "binary": lambda r: standard((r > r.sort().values[4]).float()),
+    "softmax": lambda r: r.softmax(0),
+    "clipped": lambda r: standard(r).clamp(-1, 1),
+    "exponential": lambda r: standard(r).exp(),
+    "min-max": lambda r: (r - r.min()) / (r.max() - r.min()),
+    "ranks": lambda r: r.argsort().argsort(),
+    "the better half": lambda r: r > r.median(),
+}
+
+
+def policy_loss(net, batch, advantages):
+    return (F.cross_entropy(net(batch.x), batch.y, reduction="none") * advantages).mean()
+
+
+@pytest.mark.parametrize("name", ADVANTAGES)
+def test_advantages_that_depend_on_the_other_samples_are_an_obstacle(name):
+    batch = Batch(12)
+    rewards = batch.target[:, 0].exp() + 5
+    loss = policy_loss(Net(), batch, ADVANTAGES[name](rewards))
+    assert loss_obstacle([loss], 12, [rewards]) in (_coupling.COUPLED, WEIGHTED)
+
+
+@pytest.mark.parametrize("is_normalized", [False, True])
+def test_weights_from_the_loader_pass_unless_it_has_normalized_them(is_normalized):
+    batch = Batch(12)
+    rewards = batch.target[:, 0].double()
+    rewards = standard(rewards) if is_normalized else rewards
+    obstacle = loss_obstacle([policy_loss(Net(), batch, rewards.float())], 12, [rewards])
+    assert obstacle is (_coupling.COUPLED if is_normalized else None)
+
+
+def test_normalized_targets_and_tokens_advantages_are_found():
+    net, batch = Net(), Batch(12)
+    assert couples_samples([F.mse_loss(net(batch.x)[:, 0], standard(batch.target[:, 0]))], 12)
+    advantages = batch.target - (batch.target * batch.mask).sum() / batch.mask.sum()
+    assert couples_samples([(net(batch.x) * advantages * batch.mask).mean()], 12)
 
 
 @pytest.fixture
@@ -343,7 +433,7 @@ def test_a_check_that_runs_out_of_memory_leaves_the_backward_pass_alone(monkeypa
     monkeypatch.setattr(log.writing, "tolerated", lambda _, error: errors.append(type(error)))
     monkeypatch.setattr(_coupling, "_one_row_of", run_out)
     loss = cox(net := Net(), Batch(8))
-    assert not couples_samples([loss], 8)
+    assert loss_obstacle([loss], 8) is UNSEEN
     assert errors == [torch.OutOfMemoryError]
     loss.backward()
     assert net.head.weight.grad.any()

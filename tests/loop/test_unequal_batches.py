@@ -7,6 +7,7 @@ import contextlib
 import copy
 import itertools
 import random
+from collections import UserList
 from types import SimpleNamespace
 
 import pytest
@@ -14,6 +15,7 @@ import torch
 import torch.distributed as dist
 from framework_hosts import gathered, one_model
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Sampler
 from unequal_ranks import Net, RestartError, Rows, unequal, wrapped
 
@@ -115,7 +117,8 @@ def train_case(case, attempt, state, start, stop):
         model, optimizer = wrapped(run)
         model.module.load_state_dict(state or model.module.state_dict())
         loader = loader_of(case.data, case.batch, drop_last=case.drop_last, **loading)
-        seen, steps = [], []
+        seen = UserList()  # a plain list of a few samples would keep the batches equal
+        steps = []
         with tw.ddp_hook(model, method=case.method, deadline=60):
             for epoch in range(start[0], stop[0] + 1):
                 loader.sampler.set_epoch(epoch)
@@ -177,7 +180,7 @@ class Repeating(Sampler):
 
 
 def test_another_sampler_that_knows_its_rank_keeps_its_order():
-    data, seen = Rows(640), []
+    data, seen = Rows(640), UserList()  # a plain list of values would keep the batches equal
     with unequal() as run:
         loader = DataLoader(data, 16, sampler=Repeating(640))
         sizes = train(run, loader=loader, after_step=lambda _, __, x: seen.append(x[:, 0].tolist()))
@@ -191,7 +194,10 @@ def test_another_sampler_that_knows_its_rank_keeps_its_order():
 
 
 @pytest.mark.parametrize("habit", ["time first", "twelve ahead", "two steps a batch"])
-def test_a_batch_gets_its_own_weight_however_the_script_takes_it(habit):
+def test_a_batch_gets_its_own_weight_however_the_script_takes_it(habit, monkeypatch):
+    # The weights that this test reads grow with the batch.
+    monkeypatch.setattr("thinwire.loop.batches._numbers.NumberWatch.is_due", lambda _: False)
+
     def batches():
         held = []
         for batch in loader_of(Rows(32 * 61 - 12)):
@@ -207,7 +213,8 @@ def test_a_batch_gets_its_own_weight_however_the_script_takes_it(habit):
     with unequal() as run:
         net = TimeFirst(run) if habit == "time first" else Net(run)
         model = nn.parallel.DistributedDataParallel(net)
-        optimizer, weights = torch.optim.SGD(model.parameters(), 0.05), []
+        optimizer = torch.optim.SGD(model.parameters(), 0.05)
+        weights = []
         with tw.ddp_hook(model, method="auto"):
             for _, x, y in batches():
                 for _ in range(1 + (habit == "two steps a batch")):
@@ -519,6 +526,14 @@ def in_batch_negatives(output, y):
     return nn.functional.cross_entropy(output @ output.flip(1).T, torch.arange(len(y)))
 
 
+def normalized_advantages(output, y):
+    return (output[:, 0] * (y[:, 0] - y[:, 0].mean()) / y[:, 0].std()).mean()
+
+
+def hidden_loss(output, y):
+    return checkpoint(mean_loss, output, y, use_reentrant=False)
+
+
 def gather_objects(output, y):
     dist.all_gather_object([None, None], y)
     return mean_loss(output, y)
@@ -552,6 +567,8 @@ OBSTACLES = {
     "statistics": (lambda: {"loss_of": sum_statistics}, "more than single numbers inside a step"),
     "a neighbour": (lambda: {"loss_of": pass_on}, "batch_isend_irecv at"),
     "negatives": (lambda: {"loss_of": in_batch_negatives}, "the loss couples the samples"),
+    "advantages": (lambda: {"loss_of": normalized_advantages}, "the loss couples the samples"),
+    "a hidden loss": (lambda: {"loss_of": hidden_loss}, "the loss can't be checked"),
     "objects": (lambda: {"loss_of": gather_objects}, "all_gather_object at"),
     "after a step": (
         lambda: {"after_step": lambda _, __, x: dist.all_reduce(x.sum(0))},
@@ -607,6 +624,14 @@ def test_only_a_proven_obstacle_rules_out_taking_over_a_lost_ranks_samples(name,
         train(run, epochs=1, after_step=ask, **OBSTACLES[name][0]())
     assert "stay equal" in run.told
     assert reason in answers[-1] if reason else answers[-1] == ""
+
+
+def test_weights_that_the_loader_gives_for_each_sample_are_no_obstacle():
+    rows = Rows(640)
+    rows.y = rows.y[:, 0].abs()
+    with unequal() as run:
+        sizes = train(run, loader=loader_of(rows), loss_of=lambda x, y: (x[:, 0] ** 2 * y).mean())
+    assert sizes[-1] == (24, 8)
 
 
 def test_single_numbers_and_what_follows_an_epoch_are_no_obstacle():

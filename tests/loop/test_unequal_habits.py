@@ -184,14 +184,14 @@ def test_sgd_returns_to_equal_batches_if_the_kind_of_loss_stays_unclear(
 def test_a_script_whose_totals_assume_equal_batches_keeps_them_and_equal_steps(method):
     with unequal("auto") as run:
         model, optimizer = wrapped(run)
-        loader, world, counted = loader_of(20), dist.get_world_size(), 0
+        loader, counted = loader_of(20), 0
         with tw.ddp_hook(model, method=method, deadline=60) as hook:
             for _, x, y in loader:
                 LOSSES["mean"](model(x), y).backward()
                 optimizer.step()
-                counted += len(x) * world
+                counted += (y > 0).sum().item()
             hook.division.keep_steps_equal(None)
             obstacle = hook.division.step_obstacle
-    assert counted == len(loader.dataset)
-    assert "counts all ranks' samples as its own times the number of ranks" in obstacle.reason
+    assert len(x) == 16
+    assert "`counted` in test_unequal_habits.py grows with the batch" in obstacle.reason
     assert f"because {obstacle.reason}" in run.told

@@ -1,166 +1,240 @@
-"""A script's totals that assume equal batches are found in its first steps, and no others."""
+"""A number that grows with the batch and leaves the step keeps the batches equal, and no other."""
 
+import itertools
 import runpy
+import sys
 import textwrap
+from types import SimpleNamespace
 
 import pytest
-from torch import nn
+import torch.distributed as dist
+from framework_hosts import gathered
+from unequal_ranks import RestartError, unequal, wrapped
 
-from thinwire.loop.batches._totals import Counts, unequal_total
+import thinwire as tw
+from thinwire._base import log
+from thinwire.loop.batches import _numbers
+from thinwire.loop.batches._numbers import NumberWatch
 from thinwire.loop.core._division import Cause
 
-START = """
-import argparse, math, time, torch, torch.distributed as dist
-from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
-data, tests = (TensorDataset(torch.zeros(n, 4), torch.zeros(n)) for n in (1000, 300))
-args = argparse.Namespace(batch_size=32, log_every=32, gpus=2, accumulated=2)
-loader = DataLoader(data, args.batch_size, sampler=DistributedSampler(data, 2, 0))
-held_out = DataLoader(tests, args.batch_size, sampler=DistributedSampler(tests, 2, 0))
-world, stats, loss = 2, {"seen": 0}, torch.zeros(())
-"""
+pytestmark = [pytest.mark.distributed, pytest.mark.usefixtures("on_hosts")]
 
-LOOP = """
-right = seen = total = 0
-losses = []
-for step, (x, y) in enumerate(loader):
-    guess = x.argmax(1)
-    look()
-    right += (guess == y).sum().item()
+SCRIPT = """
+import collections, json, logging, time, numpy as np, torch, torch.distributed as dist
+from torch.utils.data import DataLoader, DistributedSampler
+from unequal_ranks import Rows
+class Meter:
+    def __init__(self):
+        self.sum = self.count = 0
+    def update(self, value, n=1):
+        self.sum += value * n
+        self.count += n
+    def mean(self):
+        return self.sum / self.count
+def accuracy(good):
+    return good.sum() / len(good)
+data = Rows(32 * {steps}); loader = DataLoader(data, 16, sampler=DistributedSampler(data))
+rank, world, batch_size, stats = dist.get_rank(), 2, 16, collections.defaultdict(float)
+meter, other, kept, lengths, right, seen, total = Meter(), Meter(), [], [], 0, 0, 0
+{before}
+for step, (_, x, y) in enumerate(loader):
+    out = model(x); loss = (out - y).square().mean(); good = (out - y).abs()[:, 0] < 1.5
+    optimizer.zero_grad(); loss.backward(); optimizer.step()
 {step}
 {after}
 """
 
 
-class Stop(Exception):
-    """Carries the verdict out of the script's first step."""
+def outcome(folder, step, after="", before="", *, steps=26, seconds=(0.01, 0.03), method="auto"):
+    """Returns the kind of the end, and the obstacle or the reason of a restart."""
+    script = folder / f"rank{dist.get_rank()}" / "train.py"
+    script.parent.mkdir(exist_ok=True)
+    step = textwrap.indent(step, "    ")
+    script.write_text(SCRIPT.format(step=step, after=after, before=before, steps=steps))
+    with unequal(seconds=seconds) as run, pytest.MonkeyPatch.context() as monkeypatch:
+        monkeypatch.setattr(log, "tolerated", lambda _, error: pytest.fail(repr(error)))
+        # Each batch takes a second.
+        monkeypatch.setattr(
+            _numbers, "time", SimpleNamespace(perf_counter=itertools.count().__next__)
+        )
+        model, optimizer = wrapped(run)
+        try:
+            with tw.ddp_hook(model, method=method, deadline=60) as hook:
+                runpy.run_path(str(script), {"model": model, "optimizer": optimizer}, "__main__")
+        except RestartError as error:
+            return "restart", str(error)
+        finally:
+            assert "thinwire" not in map(sys.monitoring.get_tool, range(6))
+    end = "shares" if run.batches.trial.has_begun else "equal"
+    assert gathered(end) == [end] * 2
+    return end, hook.division.batch_obstacle
 
 
-def verdict(tmp_path, text):
-    def look(model=None):
-        raise Stop(unequal_total(Counts(2, 32, 32, 1000), model or nn.Identity()))
+HITS = "right += good.sum().item()"
+SQUARES = "(out - y).square().sum()"
 
-    (script := tmp_path / "train.py").write_text(START + textwrap.dedent(text))
-    with pytest.raises(Stop) as stopped:
-        runpy.run_path(str(script), {"look": look}, "__main__")
-    marked = [n for n, line in enumerate(script.read_text().splitlines(), 1) if "# here" in line]
-    return stopped.value.args[0], marked
+BEFORE_THE_TRIAL = {
+    "by the data's length": (HITS, "right / (len(data) / world)"),
+    "by a fixed size": (HITS, "right / len(loader) / batch_size"),
+    "by the sampler's length": (HITS, "if False: right / len(loader.sampler)"),
+    "printed as it is": (HITS, ""),
+    "beside a length that is only read": (f"{HITS}; seen += len(x)", "right / 208"),
+    "also by a true length": (f"{HITS}; seen += len(x); now = right / seen", "right / 208"),
+    "by a count of steps": (f"{HITS}; seen += 1", "right / seen"),
+    "a list": ("kept.append(good.sum().item())", "np.mean(kept) / loader.batch_size"),
+    "a window": (
+        "last.append(good.numpy().sum() + 1000)",
+        "",
+        "last = collections.deque(maxlen=2)",
+    ),
+    "a list of tensors": ("kept.append(good.float().sum())", ""),
+    "a list of records": ("kept.append({'hits': good.sum(), 'n': len(x)})", ""),
+    "each sample's value": ("kept.append(good)", "torch.cat(kept).sum() / 208"),
+    "an extended list": ("kept.extend(good.tolist())", ""),
+    "a dict by steps": ("stats[step] = good.numpy().sum()", ""),
+    "a tensor": ("right = right + good.sum()", ""),
+    "NumPy": ("right += np.count_nonzero(good.numpy())", ""),
+    "an item": ("stats['hits'] += float(good.sum())", ""),
+    "a vector": ("counts[1] += good.sum()", "", "counts = torch.zeros(3)"),
+    "a matrix": (
+        "counts[step % 5] += good.sum()",
+        "",
+        "counts = np.zeros((5, 5)); counts = torch.tensor(counts)",
+    ),
+    "a meter of steps": ("meter.update(good.sum().item()); other.update(loss.item(), len(x))", ""),
+    "a moving average": ("total = 0.9 * total + 0.1 * good.sum().item()", ""),
+    "a weighted loss": ("total += loss.item() * len(x)", "total / len(data)"),
+    "a tiny one": ("small = loss.item() / 1e9; total += small * len(x)", ""),
+    "a local that hides a global": (
+        "break",
+        """
+def train(right=0):
+    for _, x, y in loader:
+        (model(x) - y).square().mean().backward(); optimizer.step()
+        right += (y.numpy() > 0).sum()
+train()""",
+    ),
+    "on rank 0": (f"if rank == 0: {HITS}", ""),
+    "a line of the log": ("if rank == 0 and step % 10 == 0: f'{good.sum().item() / 16}'", ""),
+    "the same beside a list": ("hits = good.sum().item(); f'{hits / 16}'; kept.append(0)", ""),
+    "torchmetrics": (
+        "metric.update(good.sum())",
+        "",
+        "import torchmetrics; metric = torchmetrics.SumMetric()",
+    ),
+}
+
+IN_THE_TRIAL = {
+    "all ranks' samples": ("seen += len(x) * world", ""),
+    "the same on rank 0": ("if rank == 0: seen += x.numel() * world", ""),
+    "the same in the end": ("seen += len(x)", "seen * world"),
+    "the same by the step": ("seen = step * len(x) * world", ""),
+    "by a count of usual batches": (f"{HITS}; seen += batch_size", "right / seen"),
+    "a step's accuracy": ("hits = good.sum().item(); now = hits / batch_size", ""),
+    "the same as a tensor": ("logging.debug('%s', good.sum() / batch_size)", ""),
+    "the same in a text": ("f'{good.sum() / batch_size:.2f}'", ""),
+    "summed errors": (f"total += {SQUARES}.item()", "total / len(loader)"),
+    "the same with a graph": (f"total = total + {SQUARES}", ""),
+    "the same logged by rank 0": (
+        f"errors = {SQUARES}\nif rank == 0: kept.append(errors.item())",
+        "",
+    ),
+}
+
+HARMLESS = {
+    "a mean loss": ("total += loss.item(); kept.append(loss.detach())", "total / len(loader)"),
+    "a mean accuracy": ("kept.append(good.float().mean().item())", "np.mean(kept)"),
+    "a step's accuracy": ("hits = good.sum().item(); now = 100 * hits / len(x)", ""),
+    "by a summed length": (f"{HITS}; seen += y.size(0)", "100.0 * right / seen"),
+    "as tensors": ("right += good.sum(); seen += len(x); f'{right.item() / seen}'", ""),
+    "by a list of lengths": (
+        "kept.append(good.sum().item()); lengths.append(len(x))",
+        "sum(kept) / sum(lengths)",
+    ),
+    "a weighted loss": ("total += loss.item() * len(x); seen += len(x)", "total / max(seen, 1)"),
+    "by tokens": ("n = (y > 0).sum().item(); total += loss.item() * n; seen += n", "total / seen"),
+    "meters": ("meter.update(good.float().mean() * 100, len(x)); other.update(loss.item())", ""),
+    "a rising mean": ("meter.update(step**2 / 7, len(x)); meter.now = meter.mean()", ""),
+    "summed over the ranks": (
+        "n = good.sum(); dist.all_reduce(n); right += n.item()",
+        "right / len(data)",
+    ),
+    "read and then summed": (
+        "n = torch.tensor(good.sum().item()); dist.all_reduce(n); total += n",
+        "",
+    ),
+    "true lengths": ("seen += len(x); lengths.append(len(x))", "100 * seen / len(data)"),
+    "usual batches": ("seen += batch_size * world", ""),
+    "one step's samples": ("seen = (seen + len(x) * world) * (step % 4 < 3)", ""),
+    "times": ("total += 0.01 * len(x) * (1 + step % 3 / 10)", ""),
+    "a rank's own rate": ("kept.append(len(x) / (0.8 + step % 3 / 100))", ""),
+    "Python's own counts": ("__warningregistry__ = {'version': 2 * step * len(x)}", ""),
+    "a list of each step": ("boxes = [x[0].sum() for _ in range((step * 3 + rank) % 5 + 1)]", ""),
+    "a library's log": ("json.dumps({'loss': loss.item(), 'step': step, 'n': len(x)})", ""),
+    "torchmetrics": (
+        "metric.update(good, y[:, 0] > 0)",
+        "",
+        "import torchmetrics; metric = torchmetrics.Accuracy('binary')",
+    ),
+}
 
 
-def loop(step="", after=""):
-    return LOOP.format(step=textwrap.indent(step, "    "), after=after)
+@pytest.mark.parametrize("name", BEFORE_THE_TRIAL)
+def test_a_count_or_a_weighted_loss_keeps_equal_batches_without_a_second_start(name, tmp_path):
+    end, obstacle = outcome(tmp_path, *BEFORE_THE_TRIAL[name], steps=10)
+    assert end == "equal"
+    assert "train.py" in obstacle.reason
+    assert "grows with the batch" in obstacle.reason
+    # Where steps go by speed, the sampler's length is true.
+    assert obstacle.cause is (Cause.BATCH if "sampler" in name else Cause.TOTALS)
 
 
-def in_function(text, after=""):
-    return f"def train(loader):\n{textwrap.indent(text, '    ')}\n{after or 'train(loader)'}"
+@pytest.mark.parametrize("name", IN_THE_TRIAL)
+def test_any_other_number_that_grows_with_the_batch_fails_the_trial(name, tmp_path):
+    end, reason = outcome(tmp_path, *IN_THE_TRIAL[name])
+    assert end == "restart"
+    assert "grows with the batch" in reason
 
 
-TRAINER = """
-class Trainer:
-    def __init__(self):
-        self.loader, self.right, self.n = loader, 0, len(data) // world
-    def step(self, x, y):
-        for optimizer in range(2):
-            look()
-        loss.backward()
-        self.right += x.argmax(1).eq(y).sum()
-    def report(self):
-        return self.right.item() / self.n  # here
-    def fit(self):
-        for batch in self.loader:
-            self.step(*batch)
-Trainer().fit()
+@pytest.mark.parametrize("name", HARMLESS)
+def test_a_number_that_holds_for_any_batches_is_no_obstacle(name, tmp_path):
+    assert outcome(tmp_path, *HARMLESS[name]) == ("shares", None)
+
+
+@pytest.mark.parametrize("method", ["ssgd", "continuous"])
+def test_the_line_names_the_variable(method, tmp_path):
+    _, obstacle = outcome(tmp_path, "meter.update(good.sum())", steps=10, method=method)
+    assert obstacle.reason.startswith("`meter.sum` in train.py grows")
+
+
+def test_without_a_trial_a_count_of_all_ranks_samples_rules_out_steps_by_speed(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr("thinwire.loop.batches._balancer.largest_batches", lambda *_: [16, 16])
+    end, obstacle = outcome(tmp_path, "seen += len(x) * world", steps=10)
+    assert (end, obstacle.cause) == ("equal", Cause.TOTALS)
+
+
+@pytest.mark.slow
+def test_a_compiled_model_is_watched_without_a_further_compilation(tmp_path):
+    before = """
+graphs = []
+model.module.layers.compile(backend=lambda graph, _: graphs.append(None) or graph)
+accuracy = torch.compile(lambda good: good.float().mean(), backend="eager", fullgraph=True)
 """
-
-ASSUMING = [
-    loop(after="print(100 * right / (len(data) / world))  # here"),
-    loop(after="print(right * dist.get_world_size() / len(loader.dataset))  # here"),
-    loop(after="print(right / len(data) * args.gpus)  # here"),
-    loop("total += loss.item() * len(x)", "print(total / len(data))  # here"),
-    loop(after="print(f'{right / len(loader.sampler):.2f}')  # here"),
-    loop(after="print(right / loader.sampler.num_samples)  # here"),
-    loop(after="print(right / (len(loader) * loader.batch_size))  # here"),
-    loop(after="print(right / len(loader) / 32)  # here"),
-    loop(after="n = math.ceil(len(data) / world)\nright /= n  # here"),
-    loop("print(right / ((step + 1) * args.batch_size))  # here"),
-    loop("print((guess == y).sum() / args.batch_size)  # here"),
-    loop("seen += args.batch_size", "print(right / seen)  # here"),
-    loop("total = total + loss.item() * x.size(0)", "print(total / 500)  # here"),
-    loop("losses.append(loss * len(x))", "print(sum(losses) / (len(data) // 2))  # here"),
-    loop("seen += len(x) * world  # here"),
-    loop("stats['seen'] += x.shape[0] * dist.get_world_size()  # here"),
-    loop("b, t = x.shape\nn = b * t * world\nseen += n  # here"),
-    "k = world" + loop("seen += len(x) * k  # here"),
-    loop("seen += x.numel() * args.gpus  # here"),
-    loop("seen += (y != 0).sum().item() * world  # here"),
-    loop("seen += len(x)", "print(seen * world)  # here"),
-    loop("print(step * len(x) * world)  # here"),
-    in_function(loop(after="return right / len(loader.sampler)  # here")),
-    in_function(loop(after="return total, right"), "_, a = train(loader)\na / 500  # here"),
-    "def show(a, b): print(a / b)  # here\n" + loop(after="show(right, len(data) / world)"),
-    TRAINER,
-]
-
-HARMLESS = [
-    loop("seen += len(x)", "print(right / seen)"),
-    loop("n = y.size(0)\ntotal += loss * n\nseen += n", "print(total / seen, seen / time.time())"),
-    loop("total += loss.item()", "print(total / len(loader), total / world)"),
-    loop("total += loss.item()\nprint(total / args.log_every, total / (step + 1))"),
-    loop("total += loss.item()", "print(total / (len(data) // (args.batch_size * world)))"),
-    loop("total += loss.item() * args.batch_size", "print(total / len(loader.sampler))"),
-    loop(after="t = torch.tensor(right)\ndist.all_reduce(t)\nprint(t / len(data))"),
-    loop(after="right = accelerator.reduce(right).item()\nprint(right / len(data))"),
-    loop(after="dist.all_reduce(right)\nprint(right / (len(loader.sampler) * world))"),
-    loop("seen += args.batch_size * world\nprint(seen / len(data), step * 32 * world)"),
-    loop("loss = x.square().sum() / args.batch_size\nloss = loss * len(x) / args.batch_size"),
-    loop("total += loss.item() * args.accumulated * len(x)"),
-    loop("speed = len(x) * world / time.time()\nlosses.append(speed)"),
-    loop("total += loss.sum() * world\nprint(len(x) * world / time.time())"),
-    loop("n = len(x)\nn *= world\nseen += n\nprint(seen / time.time())\nseen = 0"),
-    loop(after="n = 0\nfor x, y in held_out:\n n += len(x) * world\nprint(n / 500)"),
-    loop(after="right = 0\nfor x, y in held_out: right += 1\nright / len(held_out.sampler)"),
-    "def test(loader):\n right = 0\n for x in loader: right += f(x)\n"
-    " return right / len(loader.sampler)\n" + in_function(loop(), "train(loader)\ntest(held_out)"),
-]
+    after = "assert len(graphs) == 2  # for the first size, and for any"
+    assert outcome(tmp_path, "total += accuracy(good).item()", after, before) == ("shares", None)
 
 
-@pytest.mark.parametrize("text", ASSUMING, ids=range(len(ASSUMING)))
-def test_a_total_that_assumes_equal_batches_is_named_by_its_line(text, tmp_path):
-    obstacle, (line,) = verdict(tmp_path, text)
-    assert obstacle.reason.startswith(f"train.py:{line} ")
+def test_variables_are_watched_where_python_cannot_monitor_calls(tmp_path, monkeypatch):
+    monkeypatch.setattr(_numbers, "_monitoring", None)
+    assert outcome(tmp_path, HITS, steps=10)[0] == "equal"
+    assert outcome(tmp_path, *HARMLESS["meters"])[0] == "shares"
 
 
-@pytest.mark.parametrize("text", HARMLESS, ids=range(len(HARMLESS)))
-def test_a_total_that_holds_for_any_batches_is_no_obstacle(text, tmp_path):
-    assert verdict(tmp_path, text)[0] is None
-
-
-def test_a_total_that_another_file_keeps_is_found(tmp_path, monkeypatch):
-    (tmp_path / "meter_of_a_script.py").write_text(
-        "class Meter:\n"
-        "    def update(self, value, n): self.sum += value * n\n"
-        "    def mean(self, loader): return self.sum / len(loader.sampler)\n"
-    )
-    monkeypatch.syspath_prepend(tmp_path)
-    text = "from meter_of_a_script import Meter\nmeter = Meter()\n"
-    text += loop("meter.update(loss.item(), len(x))", "print(meter.mean(loader))")
-    assert verdict(tmp_path, text)[0].reason.startswith("meter_of_a_script.py:3 ")
-
-
-def test_a_total_in_a_frameworks_step_is_found(tmp_path):
-    text = """
-        class Module(torch.nn.Module):
-            def training_step(self, batch):
-                self.right += (self(batch[0]) == batch[1]).sum()
-            def on_train_epoch_end(self):
-                print(self.right / len(self.trainer.train_dataloader.sampler))  # here
-        look(Module())
-    """
-    obstacle, (line,) = verdict(tmp_path, text)
-    assert obstacle.reason.startswith(f"train.py:{line} ")
-
-
-@pytest.mark.parametrize(
-    ("divisor", "cause"), [("len(loader.sampler)", Cause.BATCH), ("500", Cause.TOTALS)]
-)
-def test_only_the_samplers_length_still_allows_steps_by_speed(divisor, cause, tmp_path):
-    assert verdict(tmp_path, loop(after=f"print(right / {divisor})"))[0].cause is cause
+def test_steady_steps_are_not_watched(tmp_path, monkeypatch):
+    step = "if step > 30: assert sys.monitoring.get_tool(4) is None"
+    reads, plain = [], NumberWatch._read_variables
+    monkeypatch.setattr(NumberWatch, "_read_variables", lambda *x: reads.append(1) or plain(*x))
+    assert outcome(tmp_path, step, before="import sys", steps=60)[0] == "shares"
+    assert 16 < len(reads) < 30

@@ -71,6 +71,11 @@ def pretend_two_gpus(torch: Any) -> None:
     _answer_program(torch.accelerator, "device_count", 2)
 
 
+def count_gpus_again(torch: Any) -> None:
+    """A launcher may have wrapped `device_count` since, and would then pass for its caller."""
+    _answer_program(torch.cuda, "device_count", 2)
+
+
 def _answer_program(api: Any, name: str, answer: Any) -> None:
     """Libraries, and thinwire among them, still get the true answer."""
     plain = getattr(api, name)

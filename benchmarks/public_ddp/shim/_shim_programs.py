@@ -11,7 +11,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
-from _shim_cuda import pretend_cuda, pretend_two_gpus, use_gloo
+from _shim_cuda import count_gpus_again, pretend_cuda, pretend_two_gpus, use_gloo
 from _shim_pace import SETTINGS, note_loss, note_steps, pace
 from _shim_patching import add_module, after_import, ignore_argument, wrap
 
@@ -138,6 +138,7 @@ def dit() -> None:
 
         models.DiT_models["tiny"] = tiny
         pace(models.DiT)
+        count_gpus_again(models.torch)
         add_module("diffusers")
         add_module("diffusers.models", AutoencoderKL=_models().Autoencoder)
 

@@ -21,6 +21,7 @@ from thinwire.loop.base._wrappers import (
 from thinwire.loop.batches._guards import single_numbers
 from thinwire.loop.batches._orders import holds_rank
 from thinwire.loop.batches._takeover import grown_losses
+from thinwire.loop.batches._totals import GROWS_WITH_BATCH
 from thinwire.loop.batches._unequal import UnequalBatches
 from thinwire.loop.core._captured import CAPTURED_STEP
 from thinwire.loop.core._division import Obstacle
@@ -94,6 +95,7 @@ from thinwire.loop.shared._writes import items_in
 
 __all__ = [
     "CAPTURED_STEP",
+    "GROWS_WITH_BATCH",
     "KEY",
     "NO_OPTIMIZER",
     "OWN_DATA",

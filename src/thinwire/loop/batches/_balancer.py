@@ -32,6 +32,7 @@ from thinwire.loop.batches._sizes import (
     Timing,
     in_proportion,
 )
+from thinwire.loop.batches._totals import Totals
 from thinwire.loop.batches._trial import EQUAL_FLAG, Trial, sizes_words
 from thinwire.loop.batches._work import TRAINED
 from thinwire.loop.core._division import Cause, Division, Obstacle
@@ -123,6 +124,7 @@ class Balancer:
         self._fixed = fixed
         self._on_end = on_end
         self._rule: ShareRule | None = None
+        self._totals = Totals()
         self._least = 1
         self._changes_at = 0
         self._tries = 0
@@ -206,6 +208,7 @@ class Balancer:
     def _meet(self, reports: list[Report], is_over: bool) -> None:
         self._is_over = is_over
         self._learn_loss(reports)
+        self._totals.add([report.numbers for report in reports])
         rooms = [report.room for report in reports]
         shapes_vary = any(report.shapes_vary for report in reports)
         self.largest = largest_batches(rooms, reports[0].batch, shapes_vary)
@@ -272,6 +275,10 @@ class Balancer:
                 return report.obstacle
         if difference := self._difference_in(reports):
             return Obstacle(difference)
+        if self._totals.has_news and (total := self._totals.obstacle()):
+            self.reporter.doubt = reports[0].doubt = (
+                total  # first, since it rules out more steps too
+            )
         # Whoever fixes the shares may need them for a small GPU, and gets a warning instead.
         return None if self._fixed else _first_doubt(reports)
 
@@ -428,7 +435,8 @@ class Balancer:
             # The trial can't wait until a machine slows down, since only its failure is mended.
             sizes = _nudged(limits, timings) if self._policy is Policy.MEASURED else rule.equal
         if sizes == rule.equal:
-            self._end_with(Obstacle(_why_no_room(limits, timings), Cause.NO_GAIN), reports, timings)
+            no_gain = Obstacle(_why_no_room(limits, timings), Cause.NO_GAIN)
+            self._end_with(self._totals.obstacle(is_untried=True) or no_gain, reports, timings)
             return False
         is_borne = all(report.is_borne for report in reports)
         if self._policy is Policy.IF_UNEVEN and not is_borne and (work := self._work_in(reports)):

@@ -8,7 +8,11 @@ So the second derivative by the last layers' outputs is zero between two samples
 
 That part is found in autograd's graph, so it may lie inside the model. Its nodes are called one by
 one, and only torch's own. autograd's engine would also run the script's hooks, recompute what is
-checkpointed, and refuse a second pass through a compiled model.
+checkpointed, and refuse a second pass through a compiled model. So a loss inside those
+can't be checked.
+
+A coupling may also lack a gradient, as when advantages are normalized over the batch. It then shows
+in the values of the constants that the loss has for each sample.
 """
 
 from __future__ import annotations
@@ -24,10 +28,24 @@ import torch
 
 from thinwire._base import log
 from thinwire._base.torch_internals import gradient_types
-from thinwire.loop.batches._nodes import gradient_shapes, has_saving_hooks, is_builtin_node
+from thinwire.loop.batches._nodes import (
+    gradient_shapes,
+    has_saving_hooks,
+    is_builtin_node,
+    saved_constants,
+)
+from thinwire.loop.core._division import Cause, Obstacle
 
 Edge: TypeAlias = tuple[Any, int]
 """A tensor, as the node that has made it and its place among that node's results."""
+
+COUPLED = Obstacle("the loss couples the samples of a batch", Cause.BATCH)
+WEIGHTED = Obstacle(
+    "the loss weighs each sample by a number that may depend on the others", Cause.DOUBT
+)
+UNSEEN = Obstacle(
+    "the loss can't be checked for a coupling of the samples, as when it is compiled", Cause.DOUBT
+)
 
 _LAYER = re.compile(
     "Conv|Embedding|BatchNorm|BatchnormBackward|Rnn|Lstm|Gru|Attention|^LinearBackward|Trilinear",
@@ -38,6 +56,7 @@ _LAYER = re.compile(
 _PRODUCT = re.compile("(Mm|Addmm|Bmm|Baddbmm)Backward")
 _PAIRWISE = re.compile("(Mm|Bmm|Cdist)Backward")
 _RANKING = re.compile("(Topk|Sort)Backward")
+_FACTOR = re.compile("(Mul|Dot)Backward")
 _SUM = re.compile("(Sum|Mean)Backward")
 
 _IDENTITIES = ("_DDPSinkBackward", "BackwardHookFunctionBackward")
@@ -56,21 +75,35 @@ _MOST_VIEWS = 4
 _SCALE = 256.0
 """Keeps small derivatives from vanishing in float16. An overflow is harmless."""
 
+_EXACT = 1e-5
+"""Within this, a normalized batch has its mean or its spread in float32, and no other by chance."""
 
-def couples_samples(losses: Sequence[Any], batch: int) -> bool:
+
+def loss_obstacle(
+    losses: Sequence[Any], batch: int, loaded: Sequence[torch.Tensor] | None = None
+) -> Obstacle | None:
     """Check these losses of so many samples, before their backward pass. Waits for a GPU, changes
-    nothing, draws no random number, and gives False for what it can't check."""
+    nothing, and draws no random number.
+
+    The loss's constants are checked only with `loaded`, the tensors that the loader has lately
+    given. That is for the first steps, since some later batch would look normalized by chance.
+    """
     losses = [x for x in losses if getattr(x, "grad_fn", None) is not None and x.numel() == 1]
-    if batch < 2 or not losses:
-        return False
-    if losses[0].is_cuda and torch.cuda.is_current_stream_capturing():
-        return False  # a wait would spoil the script's CUDA graph
+    if batch < 2:
+        return None
+    # A wait would spoil the script's CUDA graph.
+    if not losses or (losses[0].is_cuda and torch.cuda.is_current_stream_capturing()):
+        return UNSEEN
     # The script's own hooks on saved tensors must not get those of the derivative.
     own_saving = torch.autograd.graph.saved_tensors_hooks(torch.Tensor.detach, lambda x: x)
     with log.tolerating("checking whether the loss couples samples"), own_saving:
         graph = _LossGraph(losses, batch)
-        return graph.compares_samples() or graph.has_mixed_derivative()
-    return False
+        if graph.compares_samples() or graph.has_mixed_derivative():
+            return COUPLED
+        if graph.hides_loss():
+            return UNSEEN
+        return None if loaded is None else graph.obstacle_in_constants(loaded)
+    return UNSEEN
 
 
 class _LossGraph:
@@ -93,6 +126,15 @@ class _LossGraph:
             if node in inner or node in self._layers:
                 inner.update(_parents(node))
         self._last = [x for x in self._nodes if x in self._activations and x not in inner]
+        self._called = self._affordable()
+        self._passed: list[torch.Tensor] = []  # the gradients between the called nodes
+        roots = {}
+        for loss in self._losses:
+            # The loss may have a GradScaler's factor, which is too large in the first steps.
+            start = _SCALE / max(abs(loss.item()), 1.0) if loss.isfinite() else 1.0
+            roots[_edge(loss)] = torch.full(loss.shape, start, dtype=loss.dtype, device=loss.device)
+        with torch.enable_grad():
+            self._gradients = _backward(roots, self._called.__contains__, self._passed)
 
     def _is_layer(self, node: Any) -> bool:
         """Whether it has weights, or can't be called without a trace."""
@@ -124,14 +166,7 @@ class _LossGraph:
 
     def has_mixed_derivative(self) -> bool:
         """Whether a change of one sample's outputs moves the gradient of another's."""
-        called = self._affordable()
-        roots = {}
-        for loss in self._losses:
-            # The loss may have a GradScaler's factor, which is too large in the first steps.
-            start = _SCALE / max(abs(loss.item()), 1.0) if loss.isfinite() else 1.0
-            roots[_edge(loss)] = torch.full(loss.shape, start, dtype=loss.dtype, device=loss.device)
-        with torch.enable_grad():
-            gradients = _backward(roots, called.__contains__)
+        called, gradients = self._called, self._gradients
         outputs = [
             edge
             for edge, gradient in gradients.items()
@@ -142,7 +177,7 @@ class _LossGraph:
         def moved_by(output: Edge, change: torch.Tensor) -> dict[Edge, torch.Tensor]:
             start = {_edge(gradients[output]): change}
             with torch.no_grad():
-                return _backward(start, lambda node: node in called or node not in known)
+                return _backward(start, lambda node: node in called or node not in known, [])
 
         totals = [edge for edge in outputs if self._sums_batch(edge[0])]
         for output in totals[:_MOST_PROBES]:
@@ -156,6 +191,54 @@ class _LossGraph:
             if any(self._spans_samples(moved[x], axes[x]) for x in axes if x in moved):
                 return True
         return False
+
+    def hides_loss(self) -> bool:
+        """Whether a node that can't be called gives the loss itself, or the terms of its sum."""
+        for (node, _), gradient in self._gradients.items():
+            is_closed = node in self._hooked or not is_builtin_node(node)
+            if not is_closed or node not in self._layers or hasattr(node, "variable"):
+                continue
+            # A language model's fused last layer gives a term for each token.
+            has_tokens = gradient.dim() == 1 and len(gradient) > _MOST_VIEWS * self._batch
+            has_pairs = gradient.shape in ((self._batch,) * 2, (2 * self._batch,) * 2)
+            if gradient.numel() == 1 or has_pairs or not (gradient.requires_grad or has_tokens):
+                return True
+        return False
+
+    def obstacle_in_constants(self, loaded: Sequence[torch.Tensor]) -> Obstacle | None:
+        """Look at what the loss has for each sample, such as a target, a weight or a gradient."""
+        saved = [
+            (node, x)
+            for node in self._called
+            if is_builtin_node(node)
+            for x in saved_constants(node)
+        ]
+        arrived = [x for (node, _), x in self._gradients.items() if node in self._activations]
+        tensors = [*(x for _, x in saved), *self._passed, *arrived]
+        if any(map(self._is_normalized, tensors)):
+            return COUPLED
+        for node, factor in saved:
+            if _FACTOR.match(node.name()) and factor.numel() == self._batch in factor.shape[:1]:
+                values = factor.flatten().cpu().float()
+                given = (x.flatten().cpu().float() for x in loaded if x.numel() == self._batch)
+                # What the script has computed may be a rank, or a clipped advantage.
+                if values.min() < values.max() and not any(map(values.equal, given)):
+                    return WEIGHTED
+        return None
+
+    def _is_normalized(self, tensor: torch.Tensor) -> bool:
+        """Whether the samples' values have a mean of 0, or a mean, a sum or a spread of 1."""
+        if tensor.shape[:1] != (self._batch,) or not tensor.is_floating_point():
+            return False
+        sizes = tensor.detach().abs()
+        if ((sizes == 0) | (sizes == sizes.max())).all():
+            return False  # masks and signs cancel by chance
+        sums = _rows(tensor.detach(), 0).sum(1).cpu().double()
+        # Each sample's own values may cancel too, as the gradients of its logits do.
+        if abs(sums.sum()) < _EXACT * sums.abs().sum() > 0.01 * _EXACT * float(sizes.sum()):
+            return True
+        figures = sums.sum(), sums.mean(), sums.std(), sums.std(correction=0)
+        return tensor.numel() == self._batch and any(abs(x - 1) < _EXACT for x in figures)
 
     def _affordable(self) -> set[Any]:
         """The nodes after the layers whose gradients fit, from the loss backwards."""
@@ -196,15 +279,16 @@ class _LossGraph:
 
 
 def _backward(
-    roots: dict[Edge, torch.Tensor], is_called: Callable[[Any], bool]
+    roots: dict[Edge, torch.Tensor], is_called: Callable[[Any], bool], passed: list[torch.Tensor]
 ) -> dict[Edge, torch.Tensor]:
     """A backward pass that runs no hook and frees nothing. Returns the gradients that arrive at the
-    nodes which aren't called."""
+    nodes which aren't called, and adds the others to `passed`."""
     gradients = dict(roots)
     for node in filter(is_called, _in_order([node for node, _ in roots], is_called)):
         given = [gradients.pop((node, index), None) for index in range(len(gradient_types(node)))]
         if all(gradient is None for gradient in given):
             continue
+        passed += [gradient for gradient in given if gradient is not None]
         try:
             results = _passed_on(node, given) if node.name() in _IDENTITIES else node(*given)
         except RuntimeError:  # it has no second derivative, but the other terms may still tell

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import weakref
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import islice
@@ -35,6 +36,9 @@ _MOST_AHEAD = 8
 
 _SEARCHED = 64
 """Earlier batches among which an input's size is looked for, if the script holds more."""
+
+_KEPT_TENSORS = 256
+"""With a value for each sample, such as weights. A Trainer loads a whole step's batches at once."""
 
 
 class _Layout(NamedTuple):
@@ -78,6 +82,8 @@ class Feed:
         allowed_skips: batches of a new size that may be skipped, as a script skips bad ones.
         ahead: the most batches that were lately drawn before their step had ended.
         shapes_vary: whether the inputs' sizes have depended on more than their number of samples.
+        loaded: copies of the last batches' small tensors; None once nothing needs them.
+        is_loading: whether a loader is making a batch.
         num_requests: how often a loader has been asked for a batch.
         lost: returns the lost ranks whose samples the others take over.
         before_pass: called before a new pass over any loader draws its first batch.
@@ -97,6 +103,8 @@ class Feed:
         self.allowed_skips = 0
         self.ahead = 0
         self.shapes_vary = False
+        self.loaded: deque[torch.Tensor] | None = None
+        self.is_loading = False
         self.num_requests = 0
         self.lost: Callable[[], Sequence[int]] = tuple
         self.before_pass: Callable[[], None] = lambda: None
@@ -198,6 +206,7 @@ class Feed:
         if known is not None and known.indices is loader_parts(iterator)[0]:
             return known
         self.before_pass()
+        self.loaded = self.loaded or deque(maxlen=_KEPT_TENSORS)  # it may begin a new training
         offset = 0 if self.current is None else self.current.end
         new = self._passes[iterator] = Pass(iterator, offset, self._rank, self._size)
         if self._fixed is not None and new.order is not None:
@@ -260,12 +269,22 @@ class Feed:
         if self._active[-1:] != [one_pass]:
             self._active = [*self._active[-1:], one_pass]
         self._check_skips(one_pass)
+        self.is_loading = True
         try:
             batch = plain(iterator)
         except StopIteration:
             one_pass.is_exhausted = True
             raise
+        finally:
+            self.is_loading = False
         one_pass.delivered += 1
+        if self.loaded is not None:
+            tensors = tensors_in([batch])
+            self.loaded += [
+                x.detach().clone()
+                for x in tensors
+                if x.shape[:1] == (x.numel(),) and x.numel() <= one_pass.batch * self._size
+            ]
         return batch
 
     def _check_skips(self, one_pass: Pass) -> None:

@@ -77,6 +77,7 @@ class Meetings:
         self._undo = hook.undo.enter_context(contextlib.ExitStack())
         self._undo.callback(setattr, self, "_is_active", False)
         self._undo.callback(self.timer.loading.start())
+        self._undo.callback(reporter.numbers.stop)
         if self._loop is not None:
             # `auto` plans in the same first steps, which can take longer than a step does.
             self._loop.timers.append(self.timer)
@@ -218,7 +219,7 @@ class Meetings:
 
     def _post_if_due(self) -> None:
         if self._is_active and not self._exchange.is_posted and self.count >= self.post_at:
-            with self._aside():
+            with self.aside():
                 models = [hook.model for hook in (self._hook, *self._further)]
                 report = self._reporter.report(models, self._timing(), self._rates())
                 self._exchange.post(report)
@@ -236,12 +237,13 @@ class Meetings:
         return [float(group.get("lr") or 0.0) for group in self._optimizer.param_groups]
 
     def _meet(self, is_over: bool) -> None:
-        with self._aside(), self._comm.phase("wait"):
+        with self.aside(), self._comm.phase("wait"):
             reports = self._exchange.read()
         if reports:
             self._on_meeting(reports, is_over)
         else:
             self._on_end(Obstacle("a rank has left the training", Cause.DOUBT))
 
-    def _aside(self) -> contextlib.AbstractContextManager[None]:
-        return contextlib.nullcontext() if self._loop is None else self._loop.aside()
+    def aside(self) -> contextlib.AbstractContextManager[None]:
+        """Within, thinwire does work that is no part of the step."""
+        return self.timer.leaving_out() if self._loop is None else self._loop.aside()

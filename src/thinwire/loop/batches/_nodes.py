@@ -5,6 +5,8 @@ from __future__ import annotations
 import functools
 from typing import Any
 
+import torch
+
 from thinwire._base.torch_internals import find
 
 _builtin_nodes = find("_C._functions")
@@ -29,6 +31,12 @@ def has_saving_hooks(node: Any) -> bool:
             if tensor is not None and getattr(tensor, "unpack_hook", True) is not None:
                 return True
     return False
+
+
+def saved_constants(node: Any) -> list[torch.Tensor]:
+    """The tensors without a gradient that a node has saved, if no hook supplies them."""
+    saved = [getattr(node, name.removeprefix("_raw")) for name in _saved_names(type(node))]
+    return [x for x in saved if isinstance(x, torch.Tensor) and not x.requires_grad]
 
 
 @functools.cache

@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence, Sized
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import msgspec
 import torch
 from torch import nn
 
-from thinwire._base import log
-from thinwire.loop.base._place import rank, size
+from thinwire.loop.base._place import rank
+from thinwire.loop.batches._coupling import UNSEEN
 from thinwire.loop.batches._feed import Feed, has_batch_norm
-from thinwire.loop.batches._passes import GlobalBatch, Pass
+from thinwire.loop.batches._numbers import NumberWatch
+from thinwire.loop.batches._passes import GlobalBatch
 from thinwire.loop.batches._room import Room, RoomMeter
 from thinwire.loop.batches._sizes import Sizes, Timing
-from thinwire.loop.batches._totals import Counts, unequal_total
+from thinwire.loop.batches._totals import Batch, Number
 from thinwire.loop.batches._trial import Computation, Trial
 from thinwire.loop.core._division import Obstacle
 from thinwire.tasks.fingerprint import data_fingerprint
@@ -70,6 +71,7 @@ class Report(msgspec.Struct, kw_only=True):
         room: its GPU's memory.
         shapes_vary: see `Feed`.
         losses: its losses in some of the last unequal global batches.
+        numbers: its last watched batches, and the numbers that have left them.
         work: why its script must not start again; "" if it may.
         is_borne: whether an equal training of its script has borne unequal batches.
     """
@@ -91,6 +93,7 @@ class Report(msgspec.Struct, kw_only=True):
     room: Room | None
     shapes_vary: bool
     losses: list[BatchLoss]
+    numbers: tuple[list[Batch], dict[str, Number]]
     work: str
     is_borne: bool
 
@@ -110,6 +113,7 @@ class Reporter:
         compared: the `Pass.loader` whose data the ranks have compared.
         applied_at: see `Report`.
         memory: measures the room.
+        numbers: watches what leaves the steps.
         computation: that of this training; None before its first backward pass.
     """
 
@@ -121,6 +125,7 @@ class Reporter:
         self.compared: Any = None
         self.applied_at = 0
         self.memory = RoomMeter()
+        self.numbers = NumberWatch(feed, rank())
         self.computation: Computation | None = None
         self._feed = feed
         self._trial = trial
@@ -194,18 +199,18 @@ class Reporter:
         order, data = None, {}
         if self.compares and current is not None and (order := current.digest()) and is_new:
             data = data_fingerprint(current.dataset)
-            self.doubt = self._unequal_total(current, models[0]) or self.doubt
         losses = [
             BatchLoss(batch.position, model, batch.sizes, sum(abs(float(loss)) for loss in losses))
             for batch, by_model in self._losses
             for model, losses in by_model.items()
         ]
         self._losses.clear()
+        numbers = self.numbers.report()
         position = 0 if current is None else current.offset + current.trained
         return Report(
             timing=timing,
             obstacle=self.obstacle or feed.obstacle,
-            doubt=self.doubt,
+            doubt=self.doubt or self.numbers.doubt or (None if self.computation else UNSEEN),
             batch=0 if current is None else current.batch,
             least=BATCH_NORM_LEAST if any(map(has_batch_norm, models)) else 1,
             reach=position + feed.ahead,
@@ -220,18 +225,7 @@ class Reporter:
             room=self.memory.room(next(models[0].parameters()).device),
             shapes_vary=feed.shapes_vary,
             losses=losses,
+            numbers=numbers,
             work=self._trial.work.reason,
             is_borne=self.computation in self._trial.borne,
         )
-
-    def _unequal_total(self, current: Pass, model: nn.Module) -> Obstacle | None:
-        global_batch = self._feed.global_batch
-        with log.tolerating("reading the script's totals"):
-            counts = Counts(
-                world=size(),
-                batch=current.batch,
-                own_batch=current.batch if global_batch is None else global_batch.sizes[rank()],
-                samples=len(current.dataset) if isinstance(current.dataset, Sized) else 0,
-            )
-            return unequal_total(counts, model)
-        return None

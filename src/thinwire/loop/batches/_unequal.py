@@ -9,7 +9,8 @@ has DDP's samples. This file connects the parts with the script's calls:
     _models.py                        weighs each model's losses
     ../core/_division.py              holds what is decided, and why batches stay equal
     _guards.py, _trial.py             notice what assumes equal batches, and act on it
-    _coupling.py, _totals.py          notice a loss or a total that does
+    _coupling.py                      notices a loss that does
+    _numbers.py, _totals.py           notice a number that does
     _work.py                          says when it is too late for a trial
     _takeover.py                      gives a lost rank's samples to the others
 """
@@ -36,7 +37,7 @@ from thinwire.collectives._backend import estimates
 from thinwire.loop.base._place import rank, size
 from thinwire.loop.base._wrappers import group_of
 from thinwire.loop.batches._balancer import Balancer, Policy
-from thinwire.loop.batches._coupling import couples_samples
+from thinwire.loop.batches._coupling import loss_obstacle
 from thinwire.loop.batches._feed import Feed
 from thinwire.loop.batches._guards import (
     SamplerLength,
@@ -69,7 +70,6 @@ _SEVERAL_MODELS = "the script has begun to train another model"
 _OWN_DATA = Obstacle(f"{OWN_DATA} says that the hosts have different data")
 _OWN_HOOK = Obstacle("the script's own communication hook hides the ranks' speeds", Cause.DOUBT)
 _JOIN = Obstacle("the script trains inside DDP's join()", Cause.DOUBT)
-_COUPLED = Obstacle("the loss couples the samples of a batch", Cause.BATCH)
 
 _CHECKED_STEPS = 2
 """The first steps, whose losses are checked. Their times and their memory don't count."""
@@ -196,6 +196,9 @@ class UnequalBatches:
                 if self._suspect and not is_elsewhere:
                     reporter.doubt = reporter.doubt or self._suspect
                 reporter.on_forward(is_new_batch, is_elsewhere, is_further)
+                if is_new_batch and reporter.numbers.is_due():
+                    with balancer.meetings.aside():
+                        reporter.numbers.on_batch(ddp.module, is_elsewhere)
             if (journal := model.hook.journal) is not None:
                 journal.batch_factor = 1.0 if batch is None else batch.factor(model.hook.comm.rank)
                 journal.is_loss_summed = model.loss.kind == "sum"
@@ -468,15 +471,16 @@ class UnequalBatches:
     def _check_loss(self, balancer: Balancer, global_batch: GlobalBatch, losses: Any) -> None:
         current = self._feed.current
         assert current is not None
-        if not balancer.is_active or balancer.reporter.doubt:
-            return
+        is_open = balancer.is_active and not balancer.reporter.doubt
         # A last layer that begins with zeros shows nothing in the first step.
         is_early = balancer.meetings.count < _CHECKED_STEPS and self._num_checks < _MOST_CHECKS
-        if is_early or current.current % _CHECK_INTERVAL == 0:
+        loaded = self._feed.loaded if is_early else None
+        if not (is_open and is_early):
+            self._feed.loaded = None
+        if is_open and (is_early or current.current % _CHECK_INTERVAL == 0):
             self._num_checks += 1
             own = global_batch.sizes[balancer.hook.comm.rank]
-            if couples_samples(tree_leaves(losses), own):
-                balancer.reporter.doubt = _COUPLED
+            balancer.reporter.doubt = loss_obstacle(tree_leaves(losses), own, loaded)
 
     def _on_collective(self, make_call: Callable[[Collective], Any], call: Collective) -> Any:
         name, args, kwargs = call
@@ -486,6 +490,7 @@ class UnequalBatches:
             return make_call(call)
         self._keep_value(args[0] if args else kwargs.get("tensor"))
         reporter = balancer.reporter
+        reporter.numbers.on_sent(call.arguments)
         is_watched = balancer.is_active and not reporter.doubt
         if is_watched and assumes_equal_sizes(*call) and not self._stacks.are_summed(*call):
             reason = f"the {name} at {place_in_script()} combines more than single numbers"

@@ -37,6 +37,7 @@ from thinwire.errors import (
 from thinwire.loop import finish, rank, size
 from thinwire.loop.interface import (
     CAPTURED_STEP,
+    GROWS_WITH_BATCH,
     Listener,
     at_exit,
     choose_method,
@@ -346,6 +347,12 @@ class _Watch:
         has_equal_batches = has_no_method or mailbox.has_level(Level.EQUAL_BATCHES)
         if has_equal_batches:
             parts = "equal"
+        if self._spec.name == "auto" and any(
+            GROWS_WITH_BATCH in x.reason for x in mailbox.fallbacks
+        ):
+            # More steps would spoil that number as larger batches do.
+            settings = {"pace": "equal", **self._spec.settings}
+            self._spec = dataclasses.replace(self._spec, settings=settings)
         if self._restart is not None:
             stop = observer.before_update.listen(Listener.LAUNCHER, self._restart.on_update)
             self._restart.watching.callback(stop)
