@@ -395,9 +395,9 @@ tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=words, eos_tok
 model = transformers.LlamaForCausalLM(transformers.LlamaConfig(
     vocab_size=16, hidden_size=8, intermediate_size=8, num_hidden_layers=1, num_attention_heads=1
 ))
-tokens = []
+sizes = []
 model.get_input_embeddings().register_forward_pre_hook(
-    lambda _, inputs: fail_if_due(32) or tokens.append(inputs[0].numel())
+    lambda _, inputs: fail_if_due(32) or sizes.append(len(inputs[0]))
 )
 settings = trl.SFTConfig(
     "out", per_device_train_batch_size=4, num_train_epochs=1, logging_steps=5, use_cpu=True,
@@ -409,9 +409,9 @@ trainer = trl.SFTTrainer(model, settings, train_dataset=rows, processing_class=t
 trainer.train()
 logs = [log for log in trainer.state.log_history if "loss" in log]
 before, last = logs[-2:]
-assert tokens[-1] == 64, tokens
+assert sizes[-1] == 8, sizes
 for name in "num_tokens", "num_input_tokens_seen":
-    assert last[name] - before[name] == sum(tokens[-5:]), logs
+    assert last[name] - before[name] == 8 * sum(sizes[-5:]), logs  # each text has 8 tokens
 for name in "loss", "entropy":
     assert all(abs(log[name] / math.log(16) - 1) < 0.05 for log in logs[-5:]), logs
 print("norms", *(statistics.mean(x["grad_norm"] for x in part) for part in (logs[3:6], logs[-5:])))
