@@ -105,7 +105,8 @@ import os, sys
 own = f"state{os.environ['RANK']}.txt"
 paths = [sys.argv[1], os.path.join(sys.argv[3], "last.json"), "snekot"[::-1], own]
 print("found", [os.path.exists(path) and open(path).read() for path in paths])
-for path in paths[2:]:
+# In the second run, a fast joiner's results could arrive before rank 0 has looked.
+for path in paths[2:] if os.environ['WORLD_SIZE'] == '2' else ():
     open(path, "w").write("old")
 """
 

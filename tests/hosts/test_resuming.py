@@ -40,7 +40,8 @@ for epoch in range(start, int(sys.argv[1])):
     optimizer.step()
     if dist.get_rank() == 0:
         os.makedirs("trial", exist_ok=True)
-        torch.save({"net": net.state_dict(), "epoch": epoch}, f"trial/{epoch}.pth")
+        state = {"net": net.state_dict(), "epoch": epoch, "too large to go unasked": "0" * 10**6}
+        torch.save(state, f"trial/{epoch}.pth")
         torch.save(torch.tensor(epoch), "best.pt")
     dist.barrier()
 if os.path.exists("best.pt"):
@@ -115,7 +116,7 @@ def test_a_joiners_failure_names_the_folder_that_it_lacks(pc):
     )
     a.write(PROJECT | {"t.py": script, "own/1.txt": "1"})
     b.join(a.host("t.py", 3))
-    both_fail_with("non-empty.*start the run with --send clips$", a, b)
+    both_fail_with("current work/clips.*start the run with --send clips$", a, b)
 
 
 BROADCASTS = """
