@@ -205,7 +205,7 @@ def text_of(name):
 # What the ranks write.
 
 
-SEEDS = int(os.environ.get("FOLDER_SEEDS", 2))
+SEEDS = int(os.environ.get("FOLDER_SEEDS", 3))
 """FOLDER_SEEDS=200 draws more."""
 
 

@@ -565,7 +565,8 @@ class FirstHostsFolder(Folder):
             return name in self._own.stakes and not self._is_torn(name)
         # A joiner prepares its own copy of what it lacks.
         is_prepared = change.kind == "file" and not (change.trains or change.knew)
-        return self._is_doubted_removal(change) or (is_prepared and self._has_own(name))
+        is_original = name not in self._of_run and self._has_own(name)
+        return self._is_doubted_removal(change) or (is_prepared and is_original)
 
     def _keeps_older(self, change: Change) -> bool:
         name = change.name
