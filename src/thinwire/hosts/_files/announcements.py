@@ -250,9 +250,9 @@ class Announcements(Copies):
         if name in self._marked:  # the two changes come as one
             change.in_place = change.in_place and self._latest[name].in_place
             change.knew = change.knew and self._latest[name].knew
-        since = (
-            self._unshown.get(name, change.interval) if change.kind == "file" else change.interval
-        )
+        since = change.interval
+        if change.kind == "file":  # a faster host's next line must not put off the earlier ones
+            since = self._unshown.get(name, since)
         self._marked_elsewhere.discard(name)
         self._doubtful.discard(name)
         self._rivals.pop(name, None)
@@ -280,10 +280,10 @@ class Announcements(Copies):
         rivals = self._rivals[name] = earlier | {rival.host: rival}
         own = stake.how if (stake := self._own.stakes.get(name)) else None
         others = {change.how for change in rivals.values()}
-        is_complete = (own == "whole" and "append" not in others) or (own, others) == (
-            "edit",
-            {"whole"},
-        )
+        if own == "whole":
+            is_complete = "append" not in others
+        else:
+            is_complete = own == "edit" and others == {"whole"}
         if not is_complete and not any(change.refusal for change in rivals.values()):
             self._unshown.setdefault(name, rival.interval)
 

@@ -300,9 +300,8 @@ class Folder(Transfers):
         facts = self._bring(path, use, interval)
         if use not in LOOKS:
             with self._lock:
-                self._own.claim(
-                    str(path), use, interval, "command" if use == "command" else "script"
-                )
+                author = "command" if use == "command" else "script"
+                self._own.claim(str(path), use, interval, author)
                 self._look()
         return facts
 
@@ -319,9 +318,8 @@ class Folder(Transfers):
                 with contextlib.suppress(OSError):  # only rank 0 may have made that folder
                     self._make_folders(path.parent)
             change = self._latest[name] if name in self._marked else None
-            if use in ("overwrite", "replace", "remove") or (
-                use == "edit" and self._own.is_rewriting(name)
-            ):
+            is_emptied = use == "edit" and self._own.is_rewriting(name)
+            if is_emptied or use in ("overwrite", "replace", "remove"):
                 is_there = name in self._stand_ins
                 self._give_up(name)
                 if is_there and use == "remove":
@@ -333,10 +331,12 @@ class Folder(Transfers):
                 if is_kept and (removal := self._latest[other]).kind == "gone" and use != "make":
                     raise self._unavailable(removal, "it was removed there, maybe by its user")
             inner = [x for x in self._known_below(name) if x in self._marked] if is_of_tree else []
-        # Another program fails on a stand-in by itself, if it reads that at all.
-        with contextlib.suppress(*[UnavailableError] * (use == "command")):
-            for other in inner:
+        for other in inner:
+            try:
                 self._fetch(other)
+            except UnavailableError:
+                if use == "move":  # another program fails by itself, if it reads that file at all
+                    raise
         if change is None or change.kind != "file" or is_hidden or use in ("list", "make"):
             return None
         if use in ("read", "edit", "move"):
