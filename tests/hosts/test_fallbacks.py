@@ -15,13 +15,14 @@ from thinwire.loop.core._timing import StepTimer
 from thinwire.run._unedited import restart
 restart._FIRST_SECONDS = 600.0  # on a busy machine
 dist.init_process_group("gloo")
-rank, clock = dist.get_rank(), [0.0]
+rank = dist.get_rank()
+torch.busy = 0.0  # in a variable of the script, it would be a number that grows with the batch
 torch.manual_seed(0)
 net = torch.nn.Linear(16, 16)
 def step(model, optimizer, x):
     optimizer.zero_grad()
     (model(x) - x).square().mean().backward()
-    clock[0] += len(x) * (1, 3)[rank]
+    torch.busy += len(x) * (1, 3)[rank]
     optimizer.step()
 """
 
@@ -31,7 +32,7 @@ optimizer = torch.optim.SGD(model.parameters(), 0.1)
 """
 
 UNEVEN = """
-StepTimer._busy = lambda _: clock[0]
+StepTimer._busy = lambda _: torch.busy
 data = TensorDataset(torch.randn(2560, 16))
 loader = DataLoader(data, 32, sampler=DistributedSampler(data))
 """

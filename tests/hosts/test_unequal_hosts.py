@@ -17,8 +17,9 @@ from thinwire.loop.core._timing import StepTimer
 from thinwire.loop.launch import current_launch
 
 dist.init_process_group("gloo")
-rank, habit, clock = dist.get_rank(), sys.argv[1], [0.0]
-StepTimer._busy = lambda _: clock[0]  # rank 1 needs three times as long for a sample
+rank, habit = dist.get_rank(), sys.argv[1]
+time.busy = 0.0  # in a variable of the script, it would be a number that grows with the batch
+StepTimer._busy = lambda _: time.busy  # rank 1 needs three times as long for a sample
 torch.manual_seed(0)
 torch.set_default_dtype(torch.float64)
 x = torch.randn(1920, 16)
@@ -61,7 +62,7 @@ try:
             before = copy.deepcopy(net)
             before.zero_grad()
             loss = loss_of(model(x), y)
-            clock[0] += len(x) * (1, 3)[rank]
+            time.busy += len(x) * (1, 3)[rank]
             optimizer.zero_grad()
             loss.backward()
             optimizer.step()

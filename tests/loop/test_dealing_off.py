@@ -24,8 +24,9 @@ from thinwire.loop.data._timing import LoadingClock
 from thinwire.loop.dealing._source import LoopCheck
 
 dist.init_process_group("gloo")
-habit, rank, clock = sys.argv[1], dist.get_rank(), [0.0]
-_timing.StepTimer._busy = lambda _: clock[0]
+habit, rank = sys.argv[1], dist.get_rank()
+torch.busy = 0.0  # in a variable of the script, it would be a number that grows with the batch
+_timing.StepTimer._busy = lambda _: torch.busy
 _timing.StepTimer._all_waits = lambda _: 0.0
 _timing.LoadingClock = lambda _: LoadingClock(float)
 LoopCheck._read = lambda *_: ""  # it would take this script's notes for a count of its steps
@@ -45,7 +46,7 @@ for epoch in range(2):
     for x in loader:
         optimizer.zero_grad()
         loss = (model(x) - x).square().mean() / len(loader)
-        clock[0] += len(x) * (3 if rank and habit == "uneven" else 1) / 1000
+        torch.busy += len(x) * (3 if rank and habit == "uneven" else 1) / 1000
         loss.backward()
         optimizer.step()
         if habit == "collective":
