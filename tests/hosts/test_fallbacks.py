@@ -151,13 +151,13 @@ def test_no_rank_starts_again_after_another_has_saved(run):
 
 GATHERS = """
 for epoch in range(2):
-    seen = []
+    torch.seen = []  # as in a library, where the check of totals doesn't look
     for (x,) in loader:
         step(model, optimizer, x)
         dist.all_reduce(torch.ones(1))
-        seen.append(x[:, 0])
-    parts = [torch.empty_like(torch.cat(seen)) for _ in range(2)]
-    dist.all_gather(parts, torch.cat(seen))
+        torch.seen.append(x[:, 0])
+    parts = [torch.empty_like(torch.cat(torch.seen)) for _ in range(2)]
+    dist.all_gather(parts, torch.cat(torch.seen))
     print("epoch", epoch, "has", len(torch.cat(parts)))
 """
 

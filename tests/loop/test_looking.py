@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import io
+import itertools
 import pickle
 import signal
 import threading
@@ -230,9 +231,12 @@ def test_each_of_two_models_is_seen_by_its_parts():
     torch.testing.assert_close(score, expected.detach())
 
 
+SOME = itertools.cycle([1, 1, 1, 1, 0, 1, 0, 0, 1, 1, 0, 1])
+"""Passes after every third step alone would be validations."""
+
 HABITS = {
     "targets from a part": (1, torch.no_grad()(lambda net: net.body(X))),
-    "targets in some steps": (3, torch.no_grad()(lambda net: net.predict(X))),
+    "targets in some steps": (1, torch.no_grad()(lambda net: next(SOME) and net.predict(X))),
     "a part in eval mode": (1, torch.no_grad()(lambda net: net.body.eval()(X))),
     "a clamped temperature": (10, torch.no_grad()(lambda net: net.scale.clamp_(0, 5))),
     "a logged norm": (10, torch.no_grad()(lambda net: [p.norm() for p in net.parameters()])),

@@ -471,6 +471,8 @@ class UnequalBatches:
     def _check_loss(self, balancer: Balancer, global_batch: GlobalBatch, losses: Any) -> None:
         current = self._feed.current
         assert current is not None
+        if any(getattr(loss, "is_meta", False) for loss in tree_leaves(losses)):
+            return  # a simulation counts a pass's operations
         is_open = balancer.is_active and not balancer.reporter.doubt
         # A last layer that begins with zeros shows nothing in the first step.
         is_early = balancer.meetings.count < _CHECKED_STEPS and self._num_checks < _MOST_CHECKS
