@@ -27,6 +27,7 @@ import textwrap
 import threading
 import time
 import traceback
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -183,7 +184,8 @@ def _weights(models):
 
 
 def _jot(path, *words):
-    file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    with ThreadPoolExecutor(1) as pool:  # only the pass's own thread is watched
+        file = pool.submit(os.open, path, os.O_WRONLY | os.O_CREAT | os.O_APPEND).result()
     os.write(file, f"{' '.join(map(str, words))}\n".encode())
     os.close(file)
 

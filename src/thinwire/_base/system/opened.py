@@ -5,10 +5,11 @@ from __future__ import annotations
 
 import contextlib
 import os
+import socket
 import struct
 import sys
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Literal
 
@@ -77,11 +78,31 @@ class Notifications:
                 elif name:
                     yield os.path.join(self._folders[number], name), flags
 
+    def lend(self, address: bytes) -> bool:
+        """Send the descriptor to `borrow_notifications`. Returns whether there is one."""
+        if self.descriptor < 0 or sys.platform != "linux":
+            return False
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+            sock.connect(address)
+            socket.send_fds(sock, [b"."], [self.descriptor])
+        return True
+
     def close(self) -> None:
         """End the watch."""
         descriptor, self.descriptor = self.descriptor, -1
         if descriptor >= 0:
             os.close(descriptor)
+
+
+def borrow_notifications(ask: Callable[[bytes], bool]) -> int:
+    """Another process's descriptor, or -1. `ask` has that process `lend` it to an address."""
+    if not kind.LINUX or sys.platform != "linux":
+        return -1
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+        sock.bind("")  # the system chooses a name
+        if not ask(sock.getsockname()):
+            return -1
+        return socket.recv_fds(sock, 1, 1, socket.MSG_CMSG_CLOEXEC)[1][0]
 
 
 def has_events(descriptor: int) -> bool:

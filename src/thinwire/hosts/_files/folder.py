@@ -179,11 +179,7 @@ class Folder(Transfers):
 
     def lend_notifications(self, address: bytes) -> bool:
         """Send a rank the descriptor, if there is one."""
-        if (descriptor := self._own.disk.notifications.descriptor) >= 0:
-            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
-                sock.connect(address)
-                socket.send_fds(sock, [b"."], [descriptor])
-        return descriptor >= 0
+        return self._own.disk.notifications.lend(address)
 
     def flush(self, interval: int | None = None, is_rare: bool = False) -> None:
         """Wait until all hosts have heard of the changes so far. Blocks.

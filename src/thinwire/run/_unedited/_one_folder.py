@@ -33,8 +33,8 @@ from thinwire._base.fibers import inside_backward
 from thinwire._base.file_accesses import NATIVE_WRITERS, named_in
 from thinwire._base.importing import when_imported
 from thinwire._base.patching import patch, substitute
-from thinwire._base.system.kind import LINUX, in_forked_children
-from thinwire._base.system.opened import has_events
+from thinwire._base.system.kind import in_forked_children
+from thinwire._base.system.opened import borrow_notifications, has_events
 from thinwire.loop.interface import Collective, Listener, observer
 from thinwire.run._unedited import _requests as requests
 from thinwire.run._unedited._folder_order import Listing, patch_os
@@ -216,14 +216,9 @@ class OneFolder:
     @functools.cached_property
     def _notifications(self) -> int:
         """The launcher's descriptor, by which a quiet disk costs a collective no request."""
-        if not LINUX:
-            return -1
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
-            sock.bind("")  # the system chooses a name
-            if not self._ask("lend_notifications", sock.getsockname()):
-                return -1
-            descriptor = socket.recv_fds(sock, 1, 1, socket.MSG_CMSG_CLOEXEC)[1][0]
-        self._undo.callback(self._give_back, descriptor)
+        descriptor = borrow_notifications(functools.partial(self._ask, "lend_notifications"))
+        if descriptor >= 0:
+            self._undo.callback(self._give_back, descriptor)
         return descriptor
 
     def _give_back(self, descriptor: int) -> None:
