@@ -506,7 +506,8 @@ def _become(command: list[str]) -> NoReturn:
     try:
         if any(Path(folder, "sitecustomize.py").exists() for folder in added):
             sys.modules.pop("sitecustomize", None)
-            importlib.import_module("sitecustomize")
+            with contextlib.suppress(ModuleNotFoundError):  # a rank that ends removes its folder
+                importlib.import_module("sitecustomize")
         _run(words, main, has_safe_path="-P" in options)
         code = 0
     except SystemExit as end:
