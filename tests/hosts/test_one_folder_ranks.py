@@ -71,6 +71,7 @@ class Labels:
 
     def __getitem__(self, index):
         assert hasattr(stat, "__wrapped__")
+        assert "token" not in str(__import__("sys").orig_argv)
         return int(Path(f"labels/{{index}}.txt").read_text())
 
 if __name__ == "__main__":

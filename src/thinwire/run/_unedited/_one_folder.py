@@ -177,8 +177,11 @@ class OneFolder:
 
     def _start_fork_server(self, plain: Any, python: Any, words: list[str], *more: Any) -> Any:
         """It imports the script, whose `from` imports must find the patches in place."""
-        setup = msgspec.json.encode(self._setup)
-        first = f"from {__name__} import follow_worker; follow_worker({setup!r}, {self._rank}); "
+        if requests.SETUP not in os.environ:  # the script has cleared its variables
+            return plain(python, words, *more)
+        # The setup has the launcher's token, and any user of this host can read a command line.
+        setup = f"os.environ[{requests.SETUP!r}].encode()"
+        first = f"import os, {__name__} as folder; folder.follow_worker({setup}, {self._rank}); "
         is_code = re.compile(r"(import sys; )?from multiprocessing\.forkserver import main").match
         return plain(python, [first + x if is_code(os.fsdecode(x)) else x for x in words], *more)
 
