@@ -16,6 +16,7 @@ from typing import Literal
 import psutil
 
 from thinwire._base.system import kind
+from thinwire._base.system.processes import linux_mappings
 
 # These are the flags of inotify(7).
 MODIFIED = 0x2
@@ -152,9 +153,7 @@ def _held_by(process: psutil.Process) -> Iterator[tuple[str, tuple[Hold, ...]]]:
         # Only Linux has a mode. Elsewhere, Python's mappings keep their files open.
         yield file.path, _BY_MODE.get(getattr(file, "mode", ""), ("read", "write", "map"))
     if kind.LINUX:
-        # psutil reads `smaps`, for which the kernel walks through all pages of the process.
-        for line in Path(f"/proc/{process.pid}/maps").read_bytes().splitlines():
-            _, rights, *_, path = line.split(maxsplit=5)
-            if path.startswith(b"/"):
-                is_shared = rights.startswith(b"rw") and rights.endswith(b"s")
-                yield os.fsdecode(path), ("read", "write", "map") if is_shared else ("read",)
+        for path, rights in linux_mappings(process.pid):
+            if path.startswith("/"):
+                is_shared = rights.startswith("rw") and rights.endswith("s")
+                yield path, ("read", "write", "map") if is_shared else ("read",)

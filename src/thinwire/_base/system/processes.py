@@ -240,10 +240,16 @@ def has_loaded_torch(process: psutil.Process) -> bool:
 def _mapped_files(process: psutil.Process) -> list[str]:
     if not kind.LINUX:
         return [mapping.path for mapping in process.memory_maps()]
+    paths = dict.fromkeys(path for path, _ in linux_mappings(process.pid))
+    return [path.removesuffix(" (deleted)") for path in paths]
+
+
+def linux_mappings(pid: int) -> list[tuple[str, str]]:
+    """A process's mappings that have a name, each with its rights, such as "rw-s"."""
     # psutil reads `smaps`, for which the kernel walks through all pages of the process.
-    lines = Path(f"/proc/{process.pid}/maps").read_bytes().split(b"\n")
-    paths = dict.fromkeys(path for line in lines for path in line.split(maxsplit=5)[5:])
-    return [os.fsdecode(path).removesuffix(" (deleted)") for path in paths]
+    lines = Path(f"/proc/{pid}/maps").read_bytes().split(b"\n")
+    rows = (line.split(maxsplit=5) for line in lines)
+    return [(os.fsdecode(row[5]), row[1].decode()) for row in rows if len(row) == 6]
 
 
 def use_idle_terminal() -> None:

@@ -25,7 +25,7 @@ MAX_HASHED = 4 << 20
 write to a mapped page changes a file's time."""
 
 _MAX_WATCHED = 10_000
-"""Stand-ins that get one of the system's watches. A scan finds what is put into the others."""
+"""Stand-ins that get one of the system's watches. Only a scan looks into any further one."""
 
 _FEW = 256
 """A folder with more entries is a data set. A brief scan looks into it only if it has changed."""

@@ -290,7 +290,7 @@ class Folder(Transfers):
         """
         path = Path(text)
         self._before_use(path, use, as_given)
-        if use not in ("probe", "make", "remove", "move", "replace", "command"):
+        if use not in requests.OF_LINK_ITSELF and use != "command":
             real = Path(os.path.realpath(path))  # a link may just have come
             path = real if real.is_relative_to(self.top) else path
         facts = self._bring(path, use, interval)

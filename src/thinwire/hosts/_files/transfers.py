@@ -389,9 +389,8 @@ class Transfers(Announcements):
             if not with_content:
                 return Version(facts), stake
             if is_mapped and status.st_size > disk.MAX_HASHED:
-                with contextlib.suppress(
-                    OSError
-                ):  # the next write to a clean page changes the time
+                # The next write to a clean page changes the file's time.
+                with contextlib.suppress(OSError):
                     os.fsync(stream.fileno())
             # Only so many bytes, or a growing log would never arrive whole.
             return Version(facts, *_read(stream, status.st_size)), stake

@@ -60,8 +60,6 @@ _USES: dict[str, tuple[Use | None, ...]] = {
 
 _KEYWORDS = ("path", "filename", "f", "src"), ("dst", "filename")
 
-_OF_LINK_ITSELF = ("probe", "make", "remove", "move", "replace")
-
 _NOTES = requests.FILE_NOTE, requests.FOLDER_NOTE
 
 _WRAPPERS = (
@@ -251,7 +249,7 @@ class OneFolder:
 
     def _using(self, path: Any, use: Use) -> Any:
         """Prepare a use. Returns what the script's call is to get. Blocks."""
-        if (place := self._place(path, use not in _OF_LINK_ITSELF)) is not None:
+        if (place := self._place(path, use not in requests.OF_LINK_ITSELF)) is not None:
             self._before(place, use)
             return place.given
         if use not in LOOKS and use not in ("remove", "move"):

@@ -66,6 +66,8 @@ Use = Look | Write
 
 LOOKS = get_args(Look)
 WITHOUT_CONTENT = ("probe", "make", "remove")
+OF_LINK_ITSELF = (*WITHOUT_CONTENT, "move", "replace")
+"""The uses that don't follow a link."""
 
 UNSENT, UNSHOWN, HELD, INTERVALS = range(4)
 """The places on the `Board`:
