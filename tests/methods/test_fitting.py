@@ -87,9 +87,11 @@ def test_lr_scale_is_refused_without_local_steps(name, settings):
 
 
 TRAININGS = [
-    Facts(ranks=ranks, steps=steps, optimizer=optimizer, rate=rate, slow_link=slow_link)
+    Facts(
+        ranks=ranks, steps=steps, optimizer=optimizer, rate=rate, beta2=beta2, slow_link=slow_link
+    )
     for ranks, steps, slow_link in itertools.product((2, 8), (0, 30, 10**6), (False, True))
-    for optimizer, rate in (("SGD", 0), ("AdamW", 0.01), ("AdamW", 9))
+    for optimizer, rate, beta2 in (("SGD", 0, 1), ("AdamW", 0.01, 0.95), ("AdamW", 9, 0.999))
 ]
 
 

@@ -15,6 +15,7 @@ from thinwire._base.flat import Layer
 from thinwire.wire.base import Comm, Work
 from thinwire.wire.virtual import World
 from thinwire.worker import Batch, Plan, Worker
+from thinwire.worker.second_moment import Share
 
 _STEP = Work(elapsed=1e-3)
 
@@ -87,7 +88,9 @@ class _Untrained:
         self._comm.spend(_STEP)
         return self._zero_P
 
-    def apply(self, direction: torch.Tensor, lr_scale: float = 1.0) -> None: ...
+    def apply(
+        self, direction: torch.Tensor, lr_scale: float = 1.0, share: Share | None = None
+    ) -> None: ...
 
     def evaluate(self, steps: int, samples: int, *, final: bool = False) -> None: ...
 

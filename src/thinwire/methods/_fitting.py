@@ -47,6 +47,9 @@ _LONGEST_ROUND = 20
 _HIGH_RATE = 0.1
 """Above this `Facts.rate`, a transformer is near the highest learning rate that it bears."""
 
+_LONG_MEMORY = 0.999
+"""Torch's default for β₂. A second moment with so long a memory has samples enough."""
+
 _SLOW_SECONDS = 0.1
 """A dense exchange that is shorter than this holds a rank up for only a few steps of a fast GPU."""
 
@@ -70,6 +73,7 @@ class Facts:
         optimizer: the name of a script's optimizer; "" if it is unknown.
         rate: Adam's highest learning rate over the size of a typical weight; 0 for any other
             optimizer.
+        beta2: the lowest β₂ of the optimizers; 1 if they have no second moment.
         embeddings: whether nearly all trained weights are rows of which a batch uses few.
         on_buckets: whether the script allows only a method on DDP's buckets.
         slow_link: see `is_slow_link`. A script times its link only for `FOLLOW_LINK`.
@@ -80,6 +84,7 @@ class Facts:
     steps: int = 0
     optimizer: str = ""
     rate: float = 0.0
+    beta2: float = 1.0
     embeddings: bool = False
     on_buckets: bool = False
     slow_link: bool = False
@@ -107,13 +112,12 @@ def is_slow_link(seconds: float, nbytes: int) -> bool:
     return seconds > max(_SLOW_SECONDS, _SELECTING_SECONDS * nbytes)
 
 
-def _lr_scale(facts: Facts, outer_gain: float = 1.0) -> Settings:
+def _local_steps(facts: Facts, outer_gain: float = 1.0) -> Settings:
     """Adam divides a step by the gradient's size, and one rank's gradient has √P times the noise of
     the mean. So its local steps are that much shorter than DDP's. SGD's are not."""
-    if not facts.rate:
-        return {}
     scale = round(min(math.sqrt(facts.ranks), facts.headroom, 3) / outer_gain, 1)
-    return {"lr_scale": scale} if scale > 1 else {}
+    pace = {"lr_scale": scale} if facts.rate and scale > 1 else {}
+    return pace | ({"scale_beta2": True} if facts.beta2 < _LONG_MEMORY else {})
 
 
 def _density(facts: Facts, cost: float) -> Settings:
@@ -123,7 +127,7 @@ def _density(facts: Facts, cost: float) -> Settings:
 
 def _sparse(facts: Facts, cost: float) -> Settings:
     """Selecting from updates ends lower under SGD with momentum too, and far lower under Adam."""
-    source = {} if facts.on_buckets else {"select": "updates", **_lr_scale(facts)}
+    source = {} if facts.on_buckets else {"select": "updates", **_local_steps(facts)}
     return _density(facts, cost) | source
 
 
@@ -146,7 +150,7 @@ def _lags(facts: Facts) -> Settings:
 
 def _saps(facts: Facts) -> Settings:
     links = {"measure": 20} if facts.ranks > ALL_LINKS_FAST else {}
-    return _density(facts, cost=facts.ranks / (2 * facts.ranks - 2)) | links | _lr_scale(facts)
+    return _density(facts, cost=facts.ranks / (2 * facts.ranks - 2)) | links | _local_steps(facts)
 
 
 def _odsgd(facts: Facts) -> Settings:
@@ -158,9 +162,11 @@ def _adsp(facts: Facts) -> Settings:
     """Its own search finds how often to commit, and a long training lets it start lower."""
     commits = max(2, round(4 / facts.saving))
     if not facts.slow_link:
-        return {"commits": commits} | _lr_scale(facts)
+        return {"commits": commits} | _local_steps(facts)
     # At the same rate, sparse commits would end up to 1 % higher than dense ones.
-    return {"commits": 2 * commits, "density": _SERVED_DENSITY, "down": "topk"} | _lr_scale(facts)
+    return {"commits": 2 * commits, "density": _SERVED_DENSITY, "down": "topk"} | _local_steps(
+        facts
+    )
 
 
 def _ashl(facts: Facts) -> Settings:
@@ -168,7 +174,7 @@ def _ashl(facts: Facts) -> Settings:
     coarse = min(round(4 * facts.saving), ASHL.coarse)
     # Under Adam, sparse traffic ends up to 2 % above dense traffic on the same link.
     if not facts.slow_link or facts.optimizer != "SGD":
-        return {"coarse": coarse, "fine": 3} | _lr_scale(facts)
+        return {"coarse": coarse, "fine": 3} | _local_steps(facts)
     return {"coarse": coarse // 2, "fine": 2, "coarse_density": _SERVED_DENSITY, "down": "topk"}
 
 
@@ -183,18 +189,19 @@ def _diloco(facts: Facts) -> Settings:
     bits = {"up": "int8"} | ({"down": "int8"} if facts.ranks > 2 else {})
     check_outer(**outer)  # before it is divided by
     gain = outer["outer_lr"] / (1 - outer["outer_momentum"])
-    return {"every": every} | outer | bits | _lr_scale(facts, gain)
+    return {"every": every} | outer | bits | _local_steps(facts, gain)
 
 
 def _continuous(facts: Facts) -> Settings:
     """However slow the link is, a short training gets ten rounds."""
     most = Continuous.max_steps
     steps = min(max(facts.steps // 10, 4), most) if facts.steps else most
+    settings = {"max_steps": steps} | _local_steps(facts)
     if facts.embeddings and facts.rate:
         # Under DDP, Adam gives a row that only one rank has used a whole step. The mean of the
         # ranks' local steps gives it a P-th of one.
-        return {"max_steps": steps, "lr_scale": float(min(facts.ranks, 3))}
-    return {"max_steps": steps} | _lr_scale(facts)
+        settings["lr_scale"] = float(min(facts.ranks, 3))
+    return settings
 
 
 def outer_settings(rounds: float, headroom: float = math.inf) -> Settings:
@@ -258,11 +265,12 @@ def open_keys(kind: type[Method]) -> list[str]:
     """All settings that the method's rule may add; none without a rule.
 
     >>> open_keys(GTopK)
-    ['density', 'select', 'lr_scale', 'losses']
+    ['density', 'select', 'lr_scale', 'scale_beta2', 'losses']
     """
     if kind not in RULES:
         return []
-    by_adam, by_sgd = Facts(ranks=8, rate=0.01), Facts(ranks=8, optimizer="SGD", slow_link=True)
+    by_adam = Facts(ranks=8, rate=0.01, beta2=0.95)
+    by_sgd = Facts(ranks=8, optimizer="SGD", slow_link=True)
     return list(RULES[kind](by_adam) | RULES[kind](by_sgd))
 
 

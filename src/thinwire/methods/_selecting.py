@@ -101,11 +101,13 @@ def source_for(w: Worker, select: Select, lr_scale: float) -> Gradients | Update
     return Updates(w, lr_scale) if select == "updates" else Gradients(w)
 
 
-def check_source(select: Select, lr_scale: float) -> None:
+def check_source(select: Select, lr_scale: float, scale_beta2: bool) -> None:
     """Raise an InputError for settings that `source_for` doesn't take."""
     check_lr_scale(lr_scale)
     if lr_scale != 1 and select != "updates":
         raise InputError(f"lr_scale = {lr_scale} needs select = 'updates'")
+    if scale_beta2 and select != "updates":
+        raise InputError("scale_beta2 needs select = 'updates'")
 
 
 class _TraitsBySelect:

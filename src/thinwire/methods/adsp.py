@@ -70,6 +70,7 @@ class ADSP(Served):
         down: "topk" gives a reply as many entries as a commit, with error feedback. The server
             then keeps a copy of the model for each worker, and each worker one more.
         lr_scale: multiplies the learning rate of each worker's own steps, as in `localsgd` (ours).
+        scale_beta2: gives Adam's second moment as many samples as under DDP, as in `localsgd`.
         pace: "speed" gives a DDP script batches on demand, even if its loop could tell.
 
     Example:
@@ -86,6 +87,7 @@ class ADSP(Served):
     density: float = 1.0
     down: Down = "none"
     lr_scale: float = 1.0
+    scale_beta2: bool = False
     pace: Literal["auto", "speed"] = "auto"
 
     paper: ClassVar[Paper | None] = Paper(
@@ -116,11 +118,15 @@ class ADSP(Served):
         check_down(self.down, self.density)
         if self.density < 1 and self.local == "accumulate":
             raise InputError(f"density = {self.density} needs local = 'steps'")
+        if self.scale_beta2 and self.local == "accumulate":
+            raise InputError("scale_beta2 needs local = 'steps'")
         if self.lr_scale != 1 and self.local == "accumulate":
             raise InputError(f"lr_scale = {self.lr_scale} needs local = 'steps'")
+        if self.scale_beta2 and self.local == "accumulate":
+            raise InputError("scale_beta2 needs local = 'steps'")
 
     def __repr__(self) -> str:
-        return repr_without_defaults(self, "density", "down", "lr_scale", "pace")
+        return repr_without_defaults(self, "density", "down", "lr_scale", "pace", "scale_beta2")
 
     def rule(self, center: Center) -> Rule:
         """See `Served`."""

@@ -65,6 +65,7 @@ class ASHL(Served):
         down: "topk" gives a reply as many entries as a commit, with error feedback. The server
             then keeps a copy of the model for each worker, and each worker one more.
         lr_scale: multiplies the learning rate of each worker's own steps, as in `localsgd` (ours).
+        scale_beta2: gives Adam's second moment as many samples as under DDP, as in `localsgd`.
         pace: "speed" gives a DDP script batches on demand, even if its loop could tell.
 
     Example:
@@ -81,6 +82,7 @@ class ASHL(Served):
     coarse_density: float = 1.0
     down: Down = "none"
     lr_scale: float = 1.0
+    scale_beta2: bool = False
     pace: Literal["auto", "speed"] = "auto"
 
     paper: ClassVar[Paper | None] = Paper(
@@ -119,7 +121,9 @@ class ASHL(Served):
             )
 
     def __repr__(self) -> str:
-        return repr_without_defaults(self, "coarse_density", "down", "lr_scale", "pace")
+        return repr_without_defaults(
+            self, "coarse_density", "down", "lr_scale", "pace", "scale_beta2"
+        )
 
     def rule(self, center: Center) -> Rule:
         """See `Served`."""

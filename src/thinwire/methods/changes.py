@@ -73,8 +73,8 @@ class Changes:
         """Take a local step."""
         if self._w.steps == self._first:  # a user's loop may load weights until now
             self._start_P.copy_(self._w.params)
-        if self._lr_scale == 1:
-            self._w.apply(grad_P)
+        if self._lr_scale == 1 or self._w.size > 1:
+            self._w.apply(grad_P, self._lr_scale)
         else:  # under `serve` a worker takes itself for the only one, and would ignore the factor
             self._w.replica.apply(grad_P, self._lr_scale)
 

@@ -54,6 +54,7 @@ class DiLoCo(Method):
         down: likewise the sum that it receives. Two workers swap their changes and need only `up`.
         lr_scale: multiplies the learning rate of the local steps, as in `localsgd`.
         lr_ramp: steps in which that factor rises from 1.
+        scale_beta2: gives Adam's second moment as many samples as under DDP, as in `localsgd`.
 
     Example:
         >>> DiLoCo(every=100, site_every=5).period
@@ -70,6 +71,7 @@ class DiLoCo(Method):
     down: Narrow = "none"
     lr_scale: float = 1.0
     lr_ramp: int = 0
+    scale_beta2: bool = False
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Douillard, Feng, Rusu, Chhaparia, Donchev, Kuncoro, Ranzato, Szlam and Shen",
@@ -95,7 +97,7 @@ class DiLoCo(Method):
         check_choices(self)
 
     def __repr__(self) -> str:
-        return repr_without_defaults(self, "up", "down", "lr_scale", "lr_ramp")
+        return repr_without_defaults(self, "up", "down", "lr_scale", "lr_ramp", "scale_beta2")
 
     @classmethod
     def looks(cls, wishes: Wishes) -> Sequence[Look]:

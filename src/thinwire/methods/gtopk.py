@@ -60,6 +60,7 @@ class GTopK(Method):
             the end.
         lr_scale: multiplies the learning rate of each worker's own steps, as in `localsgd` (ours).
             It needs `select="updates"`.
+        scale_beta2: gives Adam's second moment as many samples as under DDP, as in `localsgd`.
 
     Example:
         >>> GTopK(density=0.001).losses
@@ -72,6 +73,7 @@ class GTopK(Method):
     packing: Packing = "auto"
     select: Select = "gradients"
     lr_scale: float = 1.0
+    scale_beta2: bool = False
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Shi, Wang, Zhao, Tang, Wang, Huang and Chu",
@@ -103,7 +105,7 @@ class GTopK(Method):
         return "gtopk"
 
     def __repr__(self) -> str:
-        return repr_without_defaults(self, "select", "lr_scale")
+        return repr_without_defaults(self, "select", "lr_scale", "scale_beta2")
 
     def __post_init__(self) -> None:
         check_warmup(self.density, self.warmup)
@@ -111,7 +113,7 @@ class GTopK(Method):
             raise InputError(f"losses = {self.losses!r}; valid: paper, kept")
         check_packing(self.packing)
         check_choices(self)
-        check_source(self.select, self.lr_scale)
+        check_source(self.select, self.lr_scale, self.scale_beta2)
 
     def sent_bytes(
         self, numel: int, size: int, steps: int, hosts: tuple[int, ...] | None = None

@@ -115,6 +115,7 @@ class LAGS(Method):
             one density for all tensors, at which they fit into that step.
         lr_scale: multiplies the learning rate of each worker's own steps, as in `localsgd` (ours).
             It needs `select="updates"`.
+        scale_beta2: gives Adam's second moment as many samples as under DDP, as in `localsgd`.
 
     Example:
         >>> LAGS(density=0.001).adaptive
@@ -130,6 +131,7 @@ class LAGS(Method):
     delta_every: int = 0
     select: Select = "gradients"
     lr_scale: float = 1.0
+    scale_beta2: bool = False
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Shi, Tang, Wang, Zhao, Li and Chu",
@@ -160,13 +162,13 @@ class LAGS(Method):
         return 5 if self.adaptive else 2  # it looks at the times of its first steps
 
     def __repr__(self) -> str:
-        return repr_without_defaults(self, "select", "lr_scale")
+        return repr_without_defaults(self, "select", "lr_scale", "scale_beta2")
 
     def __post_init__(self) -> None:
         check_warmup(self.density, self.warmup)
         check_packing(self.packing)
         check_choices(self)
-        check_source(self.select, self.lr_scale)
+        check_source(self.select, self.lr_scale, self.scale_beta2)
         for key in ("dense_below", "merge", "delta_every"):
             if getattr(self, key) < 0:
                 raise InputError(f"{key} = {getattr(self, key)}: at least 0 is needed")

@@ -47,6 +47,9 @@ class LocalSGD(Method):
             as in DDP's. A factor of √P therefore gives local steps the pace of DDP's.
         lr_ramp: steps in which that factor rises from 1. Early gradients are less noisy, so
             the whole factor can then be too much for a rate that is already high.
+        scale_beta2: raises the β₂ of Adam and its relatives, or RMSprop's `alpha`, to the power of
+            the worker's share of the global batch. The second moment then has as many samples as
+            under DDP. It begins once the optimizer's bias correction has faded.
 
     Example:
         >>> LocalSGD(every=16, pace="speed").every
@@ -59,6 +62,7 @@ class LocalSGD(Method):
     down: Narrow = "none"
     lr_scale: float = 1.0
     lr_ramp: int = 0
+    scale_beta2: bool = False
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Stich",
@@ -105,7 +109,7 @@ class LocalSGD(Method):
         check_choices(self)
 
     def __repr__(self) -> str:
-        return repr_without_defaults(self, "up", "down", "lr_scale", "lr_ramp")
+        return repr_without_defaults(self, "up", "down", "lr_scale", "lr_ramp", "scale_beta2")
 
     def sent_bytes(
         self, numel: int, size: int, steps: int, hosts: tuple[int, ...] | None = None

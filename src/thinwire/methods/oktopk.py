@@ -65,6 +65,7 @@ class OkTopk(Method):
             the end.
         lr_scale: multiplies the learning rate of each worker's own steps, as in `localsgd` (ours).
             It needs `select="updates"`.
+        scale_beta2: gives Adam's second moment as many samples as under DDP, as in `localsgd`.
 
     Example:
         >>> OkTopk(density=0.001).estimate_every
@@ -78,6 +79,7 @@ class OkTopk(Method):
     packing: Packing = "auto"
     select: Select = "gradients"
     lr_scale: float = 1.0
+    scale_beta2: bool = False
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Li and Hoefler",
@@ -107,13 +109,13 @@ class OkTopk(Method):
         return self.estimate_every
 
     def __repr__(self) -> str:
-        return repr_without_defaults(self, "select", "lr_scale")
+        return repr_without_defaults(self, "select", "lr_scale", "scale_beta2")
 
     def __post_init__(self) -> None:
         check_warmup(self.density, self.warmup)
         check_packing(self.packing)
         check_choices(self)
-        check_source(self.select, self.lr_scale)
+        check_source(self.select, self.lr_scale, self.scale_beta2)
         for key in ("estimate_every", "balance_every"):
             if getattr(self, key) < 1:
                 raise InputError(f"{key} = {getattr(self, key)}: at least 1 is needed")

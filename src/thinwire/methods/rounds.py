@@ -12,7 +12,7 @@ from typing import Literal, Protocol, TypeAlias, runtime_checkable
 
 from thinwire._base.flat import for_mean
 from thinwire.errors import InputError
-from thinwire.methods.base import LONGER, Look, Wishes, local_model_traits
+from thinwire.methods.base import LONGER, Look, Method, Wishes, local_model_traits
 from thinwire.wire.staging import to_host
 from thinwire.worker import Worker
 from thinwire.worker.batches import split_batch
@@ -136,6 +136,11 @@ def check_lr_scale(lr_scale: float) -> None:
     """Raise an InputError for what is no factor on a learning rate."""
     if not 0 < lr_scale < math.inf:
         raise InputError(f"lr_scale = {lr_scale}: a finite number above 0 is needed")
+
+
+def scales_beta2(method: Method) -> bool:
+    """Whether the method has the setting `scale_beta2`, and it is on. All its steps are local."""
+    return getattr(method, "scale_beta2", False) is True
 
 
 def check_outer(outer_lr: float, outer_momentum: float = 0.0) -> None:

@@ -62,6 +62,7 @@ class SAPS(Method):
             others than the measured ones.
         evaluate: during the run, test the "first" worker's model or the "mean" of all.
         lr_scale: multiplies the learning rate of each worker's own steps, as in `localsgd` (ours).
+        scale_beta2: gives Adam's second moment as many samples as under DDP, as in `localsgd`.
 
     Example:
         >>> SAPS(threshold="1.45 Mbit/s", measure=20).window
@@ -75,6 +76,7 @@ class SAPS(Method):
     measure: int = 0
     evaluate: steps.Evaluated = "first"
     lr_scale: float = 1.0
+    scale_beta2: bool = False
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Tang, Shi and Chu",
@@ -105,7 +107,7 @@ class SAPS(Method):
         return max(steps.SAMPLE_STEPS, 2 * self.window, self.measure)
 
     def __repr__(self) -> str:
-        return repr_without_defaults(self, "lr_scale")
+        return repr_without_defaults(self, "lr_scale", "scale_beta2")
 
     def __post_init__(self) -> None:
         check_density(self.density)

@@ -49,6 +49,7 @@ class SparseLoCo(Method):
         outer_lr: η, above 0.
         pace: "equal": H_r = every; "speed": H_r in proportion to the worker's speed.
         lr_scale: multiplies the learning rate of the local steps, as in `localsgd`.
+        scale_beta2: gives Adam's second moment as many samples as under DDP, as in `localsgd`.
 
     Example:
         >>> SparseLoCo(every=15).density * 4096
@@ -62,6 +63,7 @@ class SparseLoCo(Method):
     outer_lr: float = 1.0
     pace: Pace = "equal"
     lr_scale: float = 1.0
+    scale_beta2: bool = False
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Sarfi, Thérien, Lidin and Belilovsky",
@@ -83,7 +85,7 @@ class SparseLoCo(Method):
             raise InputError(f"decay = {self.decay}: a number from 0 to 1 is needed")
 
     def __repr__(self) -> str:
-        return repr_without_defaults(self, "lr_scale")
+        return repr_without_defaults(self, "lr_scale", "scale_beta2")
 
     @classmethod
     def looks(cls, wishes: Wishes) -> Sequence[Look]:

@@ -68,6 +68,7 @@ class StreamingDiLoCo(Method):
         outer_momentum: μ, at least 0 and below 1.
         lr_scale: multiplies the learning rate of the local steps, as in `localsgd`.
         lr_ramp: steps in which that factor rises from 1.
+        scale_beta2: gives Adam's second moment as many samples as under DDP, as in `localsgd`.
         merge: how a worker takes in the new θ: "mix" by `mixing`, or "keep".
         pace: "equal": all workers take every step; "speed": in proportion to their speeds.
 
@@ -85,6 +86,7 @@ class StreamingDiLoCo(Method):
     outer_momentum: float = 0.9
     lr_scale: float = 1.0
     lr_ramp: int = 0
+    scale_beta2: bool = False
     merge: Literal["mix", "keep"] = "mix"
     pace: Pace = "equal"
 
@@ -128,7 +130,7 @@ class StreamingDiLoCo(Method):
             raise InputError('mixing has no effect with merge="keep": leave one of them out')
 
     def __repr__(self) -> str:
-        return repr_without_defaults(self, "lr_scale", "lr_ramp", "merge", "pace")
+        return repr_without_defaults(self, "lr_scale", "lr_ramp", "merge", "pace", "scale_beta2")
 
     @classmethod
     def looks(cls, wishes: Wishes) -> Sequence[Look]:

@@ -115,15 +115,16 @@ _ALIASES: dict[str, tuple[str, dict[str, Any]]] = {
 }
 """The papers' names that differ from ours by more than capitals and hyphens."""
 
-_ON_GRADIENTS = {"select": "gradients", "lr_scale": 1.0}
-_DENSE_REPLIES = {"down": "none", "lr_scale": 1.0}
+_OWN_STEPS = {"lr_scale": 1.0, "scale_beta2": False}
+_ON_GRADIENTS = {"select": "gradients", **_OWN_STEPS}
+_DENSE_REPLIES = {"down": "none", **_OWN_STEPS}
 
 PAPERS_FORMS: dict[str, dict[str, Any]] = {
     "topk": {"density": 0.01, **_ON_GRADIENTS},
     "gtopk": {"density": 0.001, "losses": "paper", **_ON_GRADIENTS},
     "oktopk": {"density": 0.01, **_ON_GRADIENTS},
     "lags": {"density": 0.001, "adaptive": True, **_ON_GRADIENTS},
-    "saps": {"density": 0.01, "measure": 0, "lr_scale": 1.0},
+    "saps": {"density": 0.01, "measure": 0, **_OWN_STEPS},
     "odsgd": {"warmup": 200, "local_momentum": 0, "shards": 1},
     "adsp": {"check": 60, "commits": 1, "floor": 10, "density": 1.0, **_DENSE_REPLIES},
     "ashl": {
@@ -165,7 +166,7 @@ def resolve_alias(name: str, settings: Mapping[str, Any]) -> tuple[str, dict[str
     >>> resolve_alias("gTop-k", {}), resolve_alias("mg-wfbp", {"at_once": 1})
     (('gtopk', {}), ('wfbp', {'groups': 'merged', 'at_once': 1}))
     >>> resolve_alias("topk:paper", {"density": 0.1})
-    ('topk', {'density': 0.1, 'select': 'gradients', 'lr_scale': 1.0})
+    ('topk', {'density': 0.1, 'select': 'gradients', 'lr_scale': 1.0, 'scale_beta2': False})
 
     Raises:
         InputError: `:paper` follows a name that has no such form.

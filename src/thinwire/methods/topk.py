@@ -50,6 +50,7 @@ class TopK(Method):
             the end.
         lr_scale: multiplies the learning rate of each worker's own steps, as in `localsgd` (ours).
             It needs `select="updates"`.
+        scale_beta2: gives Adam's second moment as many samples as under DDP, as in `localsgd`.
 
     Example:
         >>> TopK(density=0.001).density
@@ -61,6 +62,7 @@ class TopK(Method):
     packing: Packing = "auto"
     select: Select = "gradients"
     lr_scale: float = 1.0
+    scale_beta2: bool = False
 
     paper: ClassVar[Paper | None] = Paper(
         authors="Aji and Heafield",
@@ -89,13 +91,13 @@ class TopK(Method):
         return "topk"
 
     def __repr__(self) -> str:
-        return repr_without_defaults(self, "select", "lr_scale")
+        return repr_without_defaults(self, "select", "lr_scale", "scale_beta2")
 
     def __post_init__(self) -> None:
         check_warmup(self.density, self.warmup)
         check_packing(self.packing)
         check_choices(self)
-        check_source(self.select, self.lr_scale)
+        check_source(self.select, self.lr_scale, self.scale_beta2)
 
     def sent_bytes(
         self, numel: int, size: int, steps: int, hosts: tuple[int, ...] | None = None

@@ -16,6 +16,7 @@ from thinwire.models import LayerTimes, ModelTable, NodeTimes
 from thinwire.planner.workload import Extra
 from thinwire.wire.base import Comm, Work
 from thinwire.worker import Batch, Plan, step_work
+from thinwire.worker.second_moment import Share
 
 FORWARD = 1 / 3
 """The forward pass's share of a step whose parts nobody has measured."""
@@ -233,7 +234,9 @@ class TimedBody:
     def _spend(self, seconds: float) -> None:
         self._comm.spend(Work(elapsed=seconds))
 
-    def apply(self, direction: torch.Tensor, lr_scale: float = 1.0) -> None:
+    def apply(
+        self, direction: torch.Tensor, lr_scale: float = 1.0, share: Share | None = None
+    ) -> None:
         """See `Body`."""
         with self._comm.phase("apply"):
             self._comm.spend(step_work(self.params))

@@ -26,6 +26,7 @@ from thinwire.wire.base import Comm, Work
 from thinwire.worker.batch_norm import estimate_statistics
 from thinwire.worker.parts import Samples
 from thinwire.worker.plan import Batch, Plan
+from thinwire.worker.second_moment import Share
 from thinwire.worker.stepping import on_trial, rates_times, step_work
 from thinwire.worker.trainee import check_direction
 
@@ -430,9 +431,11 @@ class Replica:
             f"A smaller learning rate is the usual remedy (train.lr is {self.plan.optimizer.lr:g})."
         )
 
-    def apply(self, direction: torch.Tensor, lr_scale: float = 1.0) -> None:
+    def apply(
+        self, direction: torch.Tensor, lr_scale: float = 1.0, share: Share | None = None
+    ) -> None:
         """One optimizer step along a gradient-like vector (P,), which is not written to, at a
-        multiple of the learning rate.
+        multiple of the learning rate and with the β₂ of a share.
 
         Raises:
             InputError: a vector of another size.
@@ -445,7 +448,7 @@ class Replica:
         with self.comm.phase("apply"):
             self._set_rate([self.optimizer])
             self.updates += 1
-            with rates_times(self.optimizer, lr_scale):
+            with rates_times(self.optimizer, lr_scale, share):
                 self._step(self.flat.params_P, self.optimizer, direction)
 
     def guess(self, direction: torch.Tensor) -> None:

@@ -1,4 +1,4 @@
-"""Steps beside the run's plain one: at a multiple of its rate, or by SGD on a method's own vector.
+"""Steps beside the run's plain one: with a local step's settings, or by SGD on a method's vector.
 
 Shape suffixes: P all parameters.
 """
@@ -17,6 +17,7 @@ from thinwire._base.torch_internals import step_hooks
 from thinwire.compress.differences import outer_kernels
 from thinwire.errors import InputError
 from thinwire.wire.base import Comm, Work
+from thinwire.worker.second_moment import Share, with_longer_memory
 
 _OWN_DECAY = 0.1
 """An optimizer may set its own rate in a step. If that is within this share of the raised rate, it
@@ -30,8 +31,11 @@ def step_work(params_P: torch.Tensor) -> Work:
 
 
 @contextlib.contextmanager
-def rates_times(optimizer: torch.optim.Optimizer, lr_scale: float) -> Iterator[None]:
-    """Multiply the learning rates for one step. Schedulers, logs and checkpoints never see that.
+def rates_times(
+    optimizer: torch.optim.Optimizer, lr_scale: float, share: Share | None = None
+) -> Iterator[None]:
+    """Multiply the learning rates for one step, and give it the β₂ that suits a rank's share.
+    Schedulers, logs and checkpoints never see that.
 
     Raises:
         InputError: the optimizer has no learning rate.
@@ -42,8 +46,8 @@ def rates_times(optimizer: torch.optim.Optimizer, lr_scale: float) -> Iterator[N
             f"lr_scale = {lr_scale:g}, but this {type(optimizer).__name__} has no learning rate: "
             "leave out lr_scale, or give the optimizer an lr"
         )
-    raised = _RaisedRates(groups, lr_scale)
-    tables = step_hooks(optimizer) if groups else []
+    raised = _Raised(optimizer, lr_scale, share)
+    tables = step_hooks(optimizer) if groups or share else []
     modules = (getattr(hook, "__module__", "") for table in tables for hook in table.values())
     with contextlib.ExitStack() as undo:
         undo.callback(raised.restore)
@@ -57,12 +61,15 @@ def rates_times(optimizer: torch.optim.Optimizer, lr_scale: float) -> Iterator[N
         yield
 
 
-class _RaisedRates:
-    """Raises rates once, also where an optimizer's step calls that of its base class."""
+class _Raised:
+    """Raises rates and β₂ once, also where an optimizer's step calls that of its base class."""
 
-    def __init__(self, groups: list[dict[str, Any]], lr_scale: float):
-        self._groups = groups
+    def __init__(self, optimizer: torch.optim.Optimizer, lr_scale: float, share: Share | None):
+        self._optimizer = optimizer
+        self._groups = optimizer.param_groups if lr_scale != 1 else []
         self._lr_scale = lr_scale
+        self._share = share
+        self._memory = contextlib.ExitStack()
         self._rates: list[tuple[dict[str, Any], Any, Any]] = []
         self._depth = 0
 
@@ -72,6 +79,8 @@ class _RaisedRates:
             self._rates = [(x, x["lr"], x["lr"] * self._lr_scale) for x in self._groups]
             for group, _plain, scaled in self._rates:
                 group["lr"] = scaled
+            if self._share is not None:
+                self._memory.enter_context(with_longer_memory(self._optimizer, self._share))
 
     def leave(self, *_: Any) -> None:
         self._depth -= 1
@@ -79,6 +88,7 @@ class _RaisedRates:
             self.restore()
 
     def restore(self) -> None:
+        self._memory.close()
         rates, self._rates = self._rates, []
         for group, plain, scaled in rates:
             if (now := group["lr"]) is scaled:

@@ -5,6 +5,7 @@ Shape suffixes: P all parameters.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping
 from types import SimpleNamespace
 from typing import Any, Literal, Protocol, runtime_checkable
@@ -18,12 +19,14 @@ from thinwire.collectives.pieces import PIECES_ABOVE, all_reduce_in_pieces
 from thinwire.compress.differences import outer_kernels
 from thinwire.errors import InputError
 from thinwire.seeds import generator_for
+from thinwire.wire._survivors import living_ranks
 from thinwire.wire.base import Comm
 from thinwire.wire.packet import Packet
 from thinwire.wire.staging import on_accelerator, to_host
 from thinwire.worker.parts import OwnSamples, Samples
 from thinwire.worker.plan import Batch, Plan
 from thinwire.worker.replica import Replica
+from thinwire.worker.second_moment import Share
 from thinwire.worker.trainee import OverRanks, Trainee, Training
 
 
@@ -62,8 +65,11 @@ class Body(Trainee, Protocol):
         """The mean gradient of a batch, (P,), valid until the next call."""
         ...
 
-    def apply(self, direction: torch.Tensor, lr_scale: float = 1.0) -> None:
-        """One optimizer step along (P,), at a multiple of the learning rate."""
+    def apply(
+        self, direction: torch.Tensor, lr_scale: float = 1.0, share: Share | None = None
+    ) -> None:
+        """One optimizer step along (P,), at a multiple of the learning rate, and with the β₂ that
+        suits a share of the global batch."""
         ...
 
 
@@ -117,9 +123,12 @@ class Worker(Training):
             saved, but outlives the restarts by which a loop gives the method new speeds.
         before_step: a function that is called on all workers wherever a checkpoint is possible,
             with the number of finished steps. It may block.
+        scales_beta2: whether `apply` raises β₂ to the power of this worker's share of the global
+            batch. It is the method's setting `scale_beta2`.
     """
 
     before_step: Callable[[int], None] | None = None
+    scales_beta2 = False
 
     def __init__(
         self,
@@ -365,10 +374,19 @@ class Worker(Training):
         Args:
             direction: as long as `params`.
             lr_scale: multiplies the learning rate for this step. A single worker ignores it,
-                because it makes up for what the other workers' batches would add.
+                and so does the last survivor of a run, because it makes up for what the other
+                workers' batches would add.
         """
-        if lr_scale == 1 or self.size == 1:
+        living = living_ranks(self.comm)
+        if 1 < len(living) < self.size:  # √P for all ranks becomes the root of the survivors
+            lr_scale **= math.log(len(living), self.size)
+        if len(living) == 1 or (lr_scale == 1 and not self.scales_beta2):
             self.replica.apply(direction)
+        elif self.scales_beta2:
+            # The survivors take over a lost rank's samples in proportion to their own.
+            shares = self.plan.shares
+            of_batch = shares[self.rank] / sum(shares[rank] for rank in living)
+            self.replica.apply(direction, lr_scale, Share(of_batch, self._steps))
         else:
             self.replica.apply(direction, lr_scale)
 

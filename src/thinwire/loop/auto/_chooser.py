@@ -43,6 +43,7 @@ from thinwire.planner.rule import AS_FAST, Advice, Option, Situation, advise
 from thinwire.units import format_size
 from thinwire.wire._survivors import among_survivors
 from thinwire.wire.base import Comm
+from thinwire.worker.second_moment import lowest_beta2
 
 TIMED_STEPS = 7
 
@@ -439,7 +440,7 @@ class Chooser:
         else:
             # The first steps may show the training's length. From then on its settings stay.
             if isinstance(self._asked, Auto) and (self.pending or method.exact):
-                method = _fitted(situation)
+                method = _fitted(situation, lowest_beta2(loop.optimizer for loop in self._loops))
             assert isinstance(method, Continuous)
             method = replace(method, pace="speed" if situation.by_speed else self._asked.pace)
             self._are_apart = True
@@ -549,12 +550,13 @@ def _endpoints() -> list[Comm]:
     return [*(loop.comm for loop in running), *on_buckets]
 
 
-def _fitted(situation: Situation) -> Method:
+def _fitted(situation: Situation, beta2: float) -> Method:
     """`continuous` with the settings that suit the training."""
     facts = Facts(
         ranks=len(situation.step_times),
         steps=situation.steps or 0,
         rate=situation.rate,
+        beta2=beta2,
         embeddings=situation.embeddings,
     )
     return fitted(Continuous, facts)

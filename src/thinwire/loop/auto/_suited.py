@@ -36,6 +36,7 @@ from thinwire.methods._fitting import (
 from thinwire.methods.table import convert_values, method_from_repr
 from thinwire.planner.kinds import kind_of
 from thinwire.wire.base import Comm
+from thinwire.worker.second_moment import lowest_beta2
 
 
 def given_settings(method: str | Method, settings: Mapping[str, Any]) -> dict[str, Any] | None:
@@ -62,7 +63,7 @@ def given_settings(method: str | Method, settings: Mapping[str, Any]) -> dict[st
 def facts_of(model: nn.Module, optimizers: Sequence[Optimizer], ranks: int) -> Facts:
     """What a script's model and optimizers say of its training."""
     names = list(dict.fromkeys(type(optimizer).__name__ for optimizer in optimizers))
-    facts = Facts(ranks=ranks, optimizer=" with ".join(names))
+    facts = Facts(ranks=ranks, optimizer=" with ".join(names), beta2=lowest_beta2(optimizers))
     if ranks == 1 or not all("adam" in name.lower() for name in names):
         return facts
     trained = sum(param.numel() for param in model.parameters() if param.requires_grad)

@@ -40,6 +40,7 @@ from thinwire.wire.base import Comm
 from thinwire.wire.staging import on_accelerator
 from thinwire.worker import Batch, Plan, Server, step_work
 from thinwire.worker.parts import Samples
+from thinwire.worker.second_moment import Share
 from thinwire.worker.stepping import on_trial, rates_times
 from thinwire.worker.trainee import check_direction
 
@@ -246,9 +247,11 @@ class LoopBody:
                 on_layer(index, self.flat.layer_grad(index))
         return self.flat.grad_P
 
-    def apply(self, direction: torch.Tensor, lr_scale: float = 1.0) -> None:
+    def apply(
+        self, direction: torch.Tensor, lr_scale: float = 1.0, share: Share | None = None
+    ) -> None:
         """Write the direction (P,) where the gradients are and take the optimizer's own step, at a
-        multiple of its learning rates.
+        multiple of its learning rates and with the β₂ of a share.
 
         Raises:
             InputError: a vector of another size.
@@ -271,7 +274,7 @@ class LoopBody:
             raise self.non_finite
         if self.overlap is not None and not self.overlap.may_apply():
             return
-        self._step(lr_scale)
+        self._step(lr_scale, share)
 
     def _has_gradient(self) -> bool:
         return any(bool(part.any()) for part in self.flat.scattered_grad().parts.values())
@@ -283,12 +286,12 @@ class LoopBody:
         with on_trial(self.optimizer):
             self._step(1.0, is_trial=True)
 
-    def _step(self, lr_scale: float, is_trial: bool = False) -> None:
+    def _step(self, lr_scale: float, share: Share | None = None, is_trial: bool = False) -> None:
         phases = self._phases
         before = "" if phases is None else phases.enter("apply")
         with self.around_step():
             self.flat.push()  # the program may have written them
-            with rates_times(self.optimizer, lr_scale):
+            with rates_times(self.optimizer, lr_scale, share):
                 self._optimizer_patch.update(is_trial)
             self.flat.pull()
         if phases is not None:

@@ -15,6 +15,7 @@ from thinwire._base.fibers import Fiber
 from thinwire._base.flat import Flat
 from thinwire.loop.runtime.frozen import FrozenWeights
 from thinwire.methods import Method
+from thinwire.methods.rounds import scales_beta2
 from thinwire.wire.base import Comm
 from thinwire.worker import Body, Group, Worker
 from thinwire.worker.parts import Samples
@@ -114,14 +115,19 @@ class Runner:
         program: Callable[[Worker], None] | None = None,
     ):
         self.method, self.body, self.stream = method, body, stream
-        self.worker = Worker(body.comm, body, stream, group)
+        self._group = group
+        self.worker = self._new_worker()
         self.steps = 0
         self.error: BaseException | None = None
         self.frozen = FrozenWeights(body.model, body.flat)
         self.own_weights: Callable[[], contextlib.AbstractContextManager[None]] | None = None
-        self._group = group
         self._program = program or method.worker
         self._fiber: Fiber | None = None
+
+    def _new_worker(self) -> Worker:
+        worker = Worker(self.body.comm, self.body, self.stream, self._group)
+        worker.scales_beta2 = scales_beta2(self.method)
+        return worker
 
     def run(self, between_steps: Callable[[], None] | None = None) -> None:
         """Run the program to its end, with a callback wherever a snapshot may be taken. Blocks."""
@@ -215,7 +221,7 @@ class Runner:
         self.steps = saved.steps
         in_place = saved.state is vars(self.worker.state)
         under_way = self.worker.under_way if in_place else {}
-        self.worker = worker = Worker(self.body.comm, self.body, self.stream, self._group)
+        self.worker = worker = self._new_worker()
         worker.under_way = under_way
         worker.resume(saved.steps, saved.state, in_place=in_place)
         worker.over_ranks = dict(saved.ranks)
@@ -234,6 +240,7 @@ class Runner:
         """
         self.method, self._program = method, method.worker
         if not restarts:
+            self.worker.scales_beta2 = scales_beta2(method)
             return
         saved = self.method_state()
         saved.state, saved.ranks = vars(self.worker.state), {}

@@ -51,6 +51,7 @@ class Continuous(Method):
             has 8 million weights. A large model gets more. Smaller ones need less memory.
         lr_scale: multiplies the learning rate of the local steps, as in `localsgd`. With unequal
             batches, a worker's rate also goes with the square root of its batch.
+        scale_beta2: gives Adam's second moment as many samples as under DDP, as in `localsgd`.
         pace: with "speed", faster workers take more steps. With "equal" they never get more work.
             With "auto", a script's faster ranks get larger batches, or more steps where the batches
             must stay equal. In a task both mean more steps, unless it keeps checkpoints.
@@ -65,6 +66,7 @@ class Continuous(Method):
     min_steps: int = 1
     fragments: int = 4
     lr_scale: float = 1.0
+    scale_beta2: bool = False
     pace: Literal["auto", "equal", "speed"] = "auto"
     signs: bool = True
 
@@ -91,7 +93,7 @@ class Continuous(Method):
         check_choices(self)
 
     def __repr__(self) -> str:
-        return repr_without_defaults(self, "signs")
+        return repr_without_defaults(self, "signs", "scale_beta2")
 
     @property
     def period(self) -> int:
