@@ -19,15 +19,19 @@ _LEFT_OUT = {"site-packages", "test", "idlelib", "encodings"}
 _HELD_OUT_TOKENS = 65_536
 
 
+def library_sources() -> list[str]:
+    """The texts of this Python's standard library, about 9 MB."""
+    root = Path(sysconfig.get_paths()["stdlib"])
+    files = sorted(x for x in root.rglob("*.py") if not _LEFT_OUT & set(x.relative_to(root).parts))
+    return [file.read_text("utf-8", "replace").replace("    ", "\t") for file in files]
+
+
 @functools.cache
 def library_tokens() -> torch.Tensor:
     """GPT-2's tokens of the sources, about three million. They are numbered by their frequency."""
     from tokenizers import Tokenizer
 
-    root = Path(sysconfig.get_paths()["stdlib"])
-    files = sorted(x for x in root.rglob("*.py") if not _LEFT_OUT & set(x.relative_to(root).parts))
-    texts = [file.read_text("utf-8", "replace").replace("    ", "\t") for file in files]
-    coded = Tokenizer.from_pretrained("openai-community/gpt2").encode_batch_fast(texts)
+    coded = Tokenizer.from_pretrained("openai-community/gpt2").encode_batch_fast(library_sources())
     tokens = torch.cat([torch.tensor(text.ids, dtype=torch.int64) for text in coded])
     return tokens.bincount().argsort(descending=True, stable=True).argsort()[tokens]
 

@@ -34,7 +34,7 @@ class StreamingDiLoCo(TrainerCallback):
     def on_train_begin(self, args: Any, *_: Any, **__: Any) -> None:
         trainer = self._trainer
         self._running.enter_context(trainer.model_wrapped.no_sync())
-        delay = self._period // FRAGMENTS - 1 if "--full" in sys.argv else DELAY
+        delay = DELAY if "--model=lora" in sys.argv else self._period // FRAGMENTS - 1
         diloco = with_torchft(
             trainer.model,
             trainer.optimizer.optimizer,

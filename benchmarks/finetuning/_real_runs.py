@@ -24,14 +24,16 @@ from thinwire._base.allocator import variables_to_keep_memory
 
 HERE = Path(__file__).resolve().parent
 QUIET = {"HF_HUB_DISABLE_TELEMETRY": "1", "TORCHFT_USE_OTEL": "false"}
-SCRIPTS = {"lora": "_real_gpt2.py", "full": "_real_gpt2.py", "resnet": "_real_resnet.py"}
+SCRIPTS = dict.fromkeys(("lora", "full", "scratch"), "_real_gpt2.py") | {
+    "resnet": "_real_resnet.py"
+}
 
 
 class Run(NamedTuple):
     """One training.
 
     Args:
-        model: "lora", "full" or "resnet".
+        model: "lora", "full", "scratch" or "resnet".
         way: "auto", "ddp", "torchft", "alone", or "apart" for two hosts that exchange nothing.
         steps: of each rank under DDP.
         batch: of each rank.
@@ -108,8 +110,8 @@ def make(run: Run, data: Path, log: Path) -> Row:
 def _command(run: Run, data: Path, out: Path) -> list[str]:
     script = ["train.py", str(data.resolve()), f"--held-out={run.held_out}"]
     script += flags_of(out=out, steps=run.steps, batch=run.batch, seed=run.seed)
-    if run.model == "full":
-        script.append("--full")
+    if run.model != "resnet":
+        script.append(f"--model={run.model}")
     if run.has_thinwire:
         return ["-m", "thinwire", "run", "--hosts", "2", *script]
     if run.model != "resnet" and run.way in ("ddp", "torchft"):

@@ -31,10 +31,11 @@ _chooser.Chooser._say = lambda self, text, *_: said.append(text)
 
 
 def train(spec="auto", *, steps=160, step=1.0, slower_after=None, at=0.0, shown=0,
-          lr=1e-5, rounds=False, aims=None):
+          lr=1e-5, rounds=False, aims=None, sgd=False, own_data=""):
+    os.environ["THINWIRE_OWN_DATA"] = own_data if tw.rank() else ""
     torch.manual_seed(0)
     model, method = torch.nn.Linear(256, 256), MethodSpec.parse(spec)
-    optimizer = torch.optim.AdamW(model.parameters(), lr, fused=True)
+    optimizer = (torch.optim.SGD if sgd else torch.optim.AdamW)(model.parameters(), lr, fused=True)
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda done: 1 - done / steps)
     said.clear()
     with tw.distribute(model, optimizer, method=method.name, progress=False, **method.settings):
@@ -79,6 +80,9 @@ CASES = {
     "alike": {**DRIFTS, "aims": [1, 1]},
     "alike in rounds": {**DRIFTS, **IN_ROUNDS, "aims": [1, 1], "slower_after": 0, "steps": 300},
     "opposed": {**DRIFTS, "aims": [1, -1]},
+    "opposed on purpose": {**DRIFTS, "aims": [1, -1], "own_data": "1"},
+    "opposed by name": {**DRIFTS, "aims": [1, -1], "spec": "continuous"},
+    "opposed under SGD": {**DRIFTS, "aims": [1, -1], "sgd": True},
     "opposed in rounds": {**DRIFTS, **IN_ROUNDS, "aims": [1, -1], "slower_after": 0, "steps": 300},
 }
 
@@ -140,8 +144,22 @@ def test_exact_steps_become_local_when_the_link_falls(found):
     assert found["exact at first"]["method"].startswith("Continuous")
 
 
-@pytest.mark.parametrize("loop", ["", " in rounds"])
-def test_only_ranks_whose_data_differ_are_told_so(found, loop):
-    assert len(found[f"alike{loop}"]["said"]) == 1
-    _, warning = found[f"opposed{loop}"]["said"]
-    assert "their data differ" in warning
+def test_ranks_whose_data_differ_go_back_to_one_model(found):
+    _, changed = found["opposed"]["said"]
+    assert "the ranks' data differ" in changed
+    assert "THINWIRE_OWN_DATA=1" in changed
+    assert found["opposed"]["method"].startswith("SSGD")
+
+
+@pytest.mark.parametrize(
+    "case",
+    ["alike", "alike in rounds", "opposed on purpose", "opposed by name", "opposed under SGD"],
+)
+def test_local_steps_stay_if_the_data_are_alike_or_may_differ(found, case):
+    assert not any("data" in line for line in found[case]["said"])
+    assert found[case]["method"].startswith("Continuous")
+
+
+def test_steps_by_speed_cant_go_back_and_say_so(found):
+    _, warning = found["opposed in rounds"]["said"]
+    assert "the ranks' data differ" in warning

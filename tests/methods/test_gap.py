@@ -38,7 +38,7 @@ def train(fed, monkeypatch):
     lines = []
     monkeypatch.setattr(_stream, "tell", lines.append)
 
-    def run(rate, *, seconds=(1.0, 1.0), offset=0.0, latency=0.0, state=None, **settings):
+    def run(rate, *, seconds=(1.0, 1.0), offset=0.0, latency=0.0, slower=1, state=None, **settings):
         size = len(seconds)
         plan = Plan(shares=(1,) * size, steps=STEPS, speeds=(1.0,) * size, evaluate_at="call")
 
@@ -66,11 +66,22 @@ def train(fed, monkeypatch):
             return SimpleNamespace(loss=loss, waits=waits, times=times, state=vars(w.state))
 
         machines, link = replace(cluster(size), default_latency=latency), 1.5 * NUMEL * size / 2
+        link /= slower
         nodes = tuple(replace(node, egress=link, ingress=link) for node in machines.nodes)
         first, *others = World(replace(machines, nodes=nodes)).run(program)
         return SimpleNamespace(**vars(first), others=others, lines=lines)
 
     return run
+
+
+@pytest.fixture
+def large_model(monkeypatch):
+    """Thin rounds of the small one would be mostly headers."""
+    numel, shift = 32 * NUMEL, 1001
+    draws = torch.randn(numel + 2 * STEPS * shift, generator=torch.Generator().manual_seed(0))
+    noise = draws.as_strided((2, STEPS, numel), (STEPS * shift, shift, 1))
+    for name, value in {"NUMEL": numel, "CURVATURE": CURVATURE.repeat(32), "NOISE": noise}.items():
+        monkeypatch.setitem(globals(), name, value)
 
 
 def ddps_loss(size=2):
@@ -110,7 +121,7 @@ def test_a_harmless_training_never_waits(train, offset):
 
 def test_the_measured_gap_is_the_true_one(train, monkeypatch):
     reports = []
-    monkeypatch.setattr(_gap.Gap, "judge", lambda _, all_ranks: reports.extend(all_ranks))
+    monkeypatch.setattr(_gap.Gap, "judge", lambda _, all_ranks, bits: reports.extend(all_ranks))
     train(LOW)
     measured = sum(x.gap for x in reports) / sum(x.steps for x in reports)
     # A rank is off the mean by half the difference of two velocities, whose terms are independent.
@@ -167,3 +178,54 @@ def test_one_round_with_a_gap_ends_the_calm_steps():
     assert gap.calm_steps == 7
     gap.judge([_gap.GapReport(gap=0.05, steps=4.0)])
     assert (gap.calm_steps, gap.wait.is_on) == (0, False)
+
+
+def judged(gaps, waiting_bits):
+    gap = _gap.Gap(torch.tensor(_gap.Wait(), dtype=torch.float64))
+    for size in gaps:
+        gap.judge([_gap.GapReport(size, steps=1.0, rate=0.1, trend=-1.0)], waiting_bits)
+    return gap
+
+
+def test_thin_waiting_rounds_get_fuller_for_as_long_as_the_gap_lasts():
+    assert judged([0.03] * 24, 0.1).thin_bits == 0.1
+    fuller = judged([0.05] * 20 + [0.0] * 10, 0.1)
+    assert 0.4 < fuller.thin_bits < 0.6
+    assert (fuller.wait.is_on, fuller.wait.has_soared) == (True, False)
+    assert judged([0.05] * 40, 0.1).wait.has_soared
+
+
+def test_a_link_that_carries_an_average_in_each_wait_gets_no_fuller_rounds():
+    gap = judged([0.05] * 30, 1.0)
+    assert (gap.wait.is_on, gap.wait.has_soared, gap.thin_bits) == (True, False, 0.0)
+
+
+@pytest.mark.usefixtures("large_model")
+def test_a_drift_that_thin_waiting_rounds_leave_is_measured_and_taken_back(train, monkeypatch):
+    monkeypatch.setattr(_gap, "_SOARING", torch.inf)
+    monkeypatch.setattr(_gap, "_RISE", torch.inf)
+    monkeypatch.setattr(_gap, "_SHORTEST_WAIT", STEPS)
+
+    def late_step(run):
+        return (run.times[75] - run.times[55]) / 20
+
+    fuller = train(0.05, slower=200)
+    assert sum("One host alone would be sooner" in line for line in fuller.lines) == 1
+    monkeypatch.setattr(_stream, "_MEASURED_EVERY", 10 * STEPS)
+    blind = train(0.05, slower=200)
+    assert late_step(fuller) > 3 * late_step(blind)
+
+
+def test_one_host_is_named_when_fuller_rounds_make_it_sooner(train):
+    first, second = train(decaying, slower=4).lines
+    assert "One host" not in first
+    assert "needs fuller rounds" in second
+    assert "One host alone would be sooner" in second
+
+
+@pytest.mark.parametrize(("rate", "is_held_up"), [(LOW / 1000, False), (LOW / 3, True)])
+@pytest.mark.usefixtures("large_model")
+def test_only_a_calm_training_needs_no_average_within_max_steps(train, rate, is_held_up):
+    run = train(rate, slower=100, max_steps=8)
+    assert not any(run.waits)
+    assert (run.times[-1] - run.times[-31] > 35) == is_held_up

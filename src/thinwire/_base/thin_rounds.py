@@ -19,7 +19,7 @@ SIGNS_BELOW = 3.5
 
 AVERAGE_BITS = 1.0
 """So many bits of signs for each weight count as one average. A link that can't carry these within
-`max_steps` makes the workers wait, or their weights would drift apart without bound."""
+`max_steps` makes the workers wait, unless they have measured that their drift is harmless."""
 
 MOST_ROUNDS = 4
 """Rounds that may be under way at once. With a longer latency, a round has several steps."""
@@ -40,7 +40,7 @@ _WAITING_FILL = 0.25
 """The same while the steps wait, when each byte costs time. A step then includes the latency."""
 
 _LONGEST_WAIT = 6.0
-"""Steps that the bytes of such a round may take."""
+"""Steps that the bytes of such a round may take, until the ranks measure that it needs more."""
 
 _RETURN = 1.2
 """Dense rounds return at so many times the bits at which they ended, lest the forms flicker."""
@@ -83,6 +83,7 @@ def choose_form(
     max_steps: int,
     least: float = 0.0,
     most: float = math.inf,
+    is_calm: bool = False,
     may_thin: bool = True,
     least_seconds: float = 0.0,
     last: RoundForm | None = None,
@@ -98,6 +99,7 @@ def choose_form(
         max_steps: in which the link must carry an average.
         least: `waiting_bits` if each step waits for its own round, and otherwise 0.
         most: the bits that signs get at most.
+        is_calm: whether the ranks drift so little that they need no average in `max_steps`.
         may_thin: whether a slow link gets signs.
         least_seconds: the time that a round's bytes get at least.
         last: the form of the round before, if there was one.
@@ -112,7 +114,8 @@ def choose_form(
         bits = min(bits, most)
     if last is not None and last.height:
         bits = min(bits, _GROWTH * last.bits) if last.bits < MOST_SIGN_BITS else bits / _RETURN
-    if bits < (thinnest := least_bits(min_steps, max_steps, headers)):
+    thinnest = headers / 2 if is_calm else least_bits(min_steps, max_steps, headers)
+    if bits < thinnest:
         # Rounds get rarer then, and shouldn't be mostly headers. Two must fit into `max_steps`.
         bits = max(thinnest, min(3 * headers, AVERAGE_BITS / 2))
     bits = max(bits, least)
@@ -125,7 +128,7 @@ def choose_form(
     # A further round hides the latency, and another the ranks' uneven steps.
     further = (latency + step) / max((bits + headers) * bit_time, period)
     most_rounds = min(int(1.2 + further), MOST_ROUNDS)
-    if height and bits <= AVERAGE_BITS * min_steps / max_steps:
+    if height and not is_calm and bits <= AVERAGE_BITS * min_steps / max_steps:
         # The steps wait for such rounds. With one at a time, the link would idle during each step.
         most_rounds = max(most_rounds, 2)
     return RoundForm(bits, height, most_rounds)
@@ -155,7 +158,7 @@ def waiting_bits(step: float, bit_time: float, has_soared: bool = False) -> floa
     """The least bits for each weight while the steps wait for their rounds; see `choose_form`.
 
     A thinner round would leave most of the drift that they wait to be rid of. But only a drift
-    that has soared is worth any time.
+    that has soared, or that lasts during the wait, is worth any time.
     """
     if has_soared:
         return DENSE_BITS

@@ -5,13 +5,15 @@
                                             and the loop allows it
 
 A script that names `continuous` begins in the middle. The first arrow waits until the optimizer has
-been seen to keep a merge (`_merges.py`). A training goes back only if a hook turns out not to, or
-if its buffers turn out too large for the link (`hooks/_buffers.py`).
+been seen to keep a merge (`_merges.py`). A training goes back only if a hook turns out not to, if
+its buffers turn out too large for the link (`hooks/_buffers.py`), or if the ranks' data turn out to
+differ (`_drift.py`).
 """
 
 from __future__ import annotations
 
 import math
+import os
 import statistics
 import weakref
 from collections.abc import Sequence
@@ -32,6 +34,7 @@ from thinwire.loop.core._running import running
 from thinwire.loop.core._schedulers import peak_of
 from thinwire.loop.core._steps import rules_for
 from thinwire.loop.core._timing import StepTimer
+from thinwire.loop.data._checks import OWN_DATA
 from thinwire.loop.hooks._base import open_hooks
 from thinwire.loop.record._journal import say
 from thinwire.methods import SSGD, Auto, Continuous, Method, load_method
@@ -44,6 +47,7 @@ from thinwire.units import format_size
 from thinwire.wire._survivors import among_survivors
 from thinwire.wire.base import Comm
 from thinwire.worker.second_moment import lowest_beta2
+from thinwire.worker.stepping import is_sgd
 
 TIMED_STEPS = 7
 
@@ -107,6 +111,7 @@ class Chooser:
         self._is_checking = False  # whether local steps still depend on the optimizers' verdicts
         self._merge_obstacle = ""
         self._heavy_buffers = 0  # their bytes, if they keep the steps exact
+        self._has_other_data = False
         self._num_timed = TIMED_STEPS
         self._steps_of_others = weakref.WeakKeyDictionary(
             {other: other._first.steps for other in self._others()}
@@ -275,7 +280,7 @@ class Chooser:
 
     @property
     def _has_obstacle(self) -> bool:
-        return bool(self._merge_obstacle or self._heavy_buffers)
+        return bool(self._merge_obstacle or self._heavy_buffers or self._has_other_data)
 
     def _are_heavy(self, buffer_bytes: int, step_time: float) -> bool:
         """Whether rank 0 would take too long to send such buffers to all others."""
@@ -293,6 +298,11 @@ class Chooser:
             cause = (
                 f"the model changes {format_size(self._heavy_buffers)} of buffers that DDP keeps "
                 "equal on all ranks, and they would arrive too late for local steps"
+            )
+        if self._has_other_data:
+            cause = (
+                "the ranks' data differ, so that local steps would end at a higher loss. Give each "
+                f"rank a random share of all data, or set {OWN_DATA}=1 to keep the local steps"
             )
         way = "gradients in 16 bits" if "compress" in settings else "exact gradients, as in DDP"
         self._say(
@@ -390,8 +400,9 @@ class Chooser:
         )
         is_heavy = self._are_heavy(buffers[0], max(times))
         is_heavy = is_heavy and (self._are_apart or advise(situation).best.method != "ssgd")
-        if is_heavy or self._heavy_buffers:
-            self._heavy_buffers = self._heavy_buffers or buffers[0]
+        if is_heavy and not self._heavy_buffers:
+            self._heavy_buffers = buffers[0]
+        if self._heavy_buffers or self._has_other_data:
             self._is_checking = False
             return advise(situation, lambda option: option.method == "ssgd")
         if self._are_apart and self._is_checking:
@@ -435,7 +446,8 @@ class Chooser:
         if advice.best.method == "ssgd":
             method = method if method.exact else SSGD()
             is_costly = advice.best.step_time > AS_FAST * advice.best.compute
-            if self._merge_obstacle and is_costly and situation.value_bytes > 2:
+            needs_one_model = self._merge_obstacle or self._has_other_data
+            if needs_one_model and is_costly and situation.value_bytes > 2:
                 method = SSGD(compress="bf16")  # the most that can be saved with one model
         else:
             # The first steps may show the training's length. From then on its settings stay.
@@ -488,7 +500,7 @@ class Chooser:
             step_time=timer.mean() if timer.seconds else 0.0,
             waited=timer.waited / max(len(timer.seconds), 1),
             is_hindered=self._division.step_obstacle is not None,
-            signs=self._signs.read(),
+            signs=self._signs.read() if self._needs_like_data else None,
             buffer_bytes=self._first.buffer_bytes,
         )
         with self._first.aside():
@@ -497,18 +509,22 @@ class Chooser:
                 self._review(reports)
         timer.clear()
 
+    @property
+    def _needs_like_data(self) -> bool:
+        """A user who names the method, or says that the data differ, has chosen local steps."""
+        is_chosen = not isinstance(self._asked, Auto) or os.environ.get(OWN_DATA) == "1"
+        return not is_chosen and not all(is_sgd(loop.optimizer) for loop in self._loops)
+
     def _review(self, reports: Sequence[TimesReport]) -> None:
-        if self._signs.shows_other_data([report.signs for report in reports]):
-            self._say(
-                "the ranks' gradients keep pulling in different directions, as when their data "
-                "differ. Local steps may then end 10 % and more above DDP's loss. Mix the data "
-                f"among the ranks, or take exact gradients with {method_words('ssgd')}"
-            )
-            self._first.cautions.given.append(
-                "the ranks' data seem to differ, so the loss may end higher. At equal loss, the "
-                "gain would be smaller"
-            )
         method = self._first.method
+        is_found = self._signs.shows_other_data([report.signs for report in reports])
+        if is_found and method.follows_speed:  # such ranks share no step at which to go back
+            text = (
+                "the ranks' data differ, so steps by speed may end at a higher loss. Give each "
+                f"rank a random share of all data, or start with {method_words('ssgd')}"
+            )
+            self._say(text)
+            self._first.cautions.given.append(text)
         times = [report.step_time for report in reports]
         if method.follows_speed or self._has_obstacle or not all(times):
             return
@@ -520,7 +536,8 @@ class Chooser:
         has_doubts = is_slow or (is_uneven and not is_hindered)
         is_confirmed, self._had_doubts = has_doubts and self._had_doubts, has_doubts
         is_heavy = self._are_apart and self._are_heavy(reports[0].buffer_bytes, max(times))
-        if not (is_confirmed or self._is_checking or is_heavy):
+        self._has_other_data = self._signs.data_differ
+        if not (is_confirmed or self._is_checking or is_heavy or self._has_other_data):
             return
         if not self._is_checking:
             self._cause = "the link has become slower" if is_slow else "the ranks' speeds differ"

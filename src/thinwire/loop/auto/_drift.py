@@ -1,7 +1,11 @@
-"""Whether the ranks' data differ, which costs local steps much of their progress.
+"""Whether the ranks' data differ, which costs local steps under Adam much of their progress.
 
 With a random share of all data, a rank's gradients differ from the others' by noise, which has a
 new direction in each window of steps. With other data, each rank keeps pulling its own way.
+
+Adam scales each rank's pull to one size, so the mean of such steps is not a step along the mean
+gradient. That needs no drift, and fuller rounds don't cure it. SGD's steps are linear, and the gap
+of `continuous` shows their harm.
 """
 
 from __future__ import annotations
@@ -33,10 +37,12 @@ class GradientSigns:
 
     Attributes:
         is_watching: whether further windows are needed.
+        data_differ: what they have shown.
     """
 
     def __init__(self) -> None:
         self.is_watching = True
+        self.data_differ = False
         self._numel = 0
         self._sum: torch.Tensor | None = None
         self._count = 0
@@ -60,9 +66,12 @@ class GradientSigns:
             return []
         return (100 * total / self._count).round().int().tolist()
 
-    def shows_other_data(self, windows: Sequence[Sequence[int]]) -> bool:
-        """Take in every rank's `read`. Returns True at most once, when the watching ends."""
-        if not self.is_watching or len(set(map(len, windows))) > 1 or not windows[0]:
+    def shows_other_data(self, windows: Sequence[Sequence[int] | None]) -> bool:
+        """Take in every rank's `read`. Returns True at most once, when the watching ends. A rank
+        ends it sooner with None."""
+        if None in windows:
+            self.is_watching = False
+        if not self.is_watching or len({len(x or ()) for x in windows}) > 1 or not windows[0]:
             return False
         signs = torch.tensor(windows, dtype=torch.float64, device="cpu")
         mean = signs.mean(0)
@@ -74,4 +83,5 @@ class GradientSigns:
         self.is_watching = False
         pairs = zip(self._directions, self._directions[1:], strict=False)
         cosines = [float(torch.cosine_similarity(a, b, dim=0)) for a, b in pairs]
-        return statistics.fmean(cosines) > _PERSISTENT
+        self.data_differ = statistics.fmean(cosines) > _PERSISTENT
+        return self.data_differ

@@ -22,7 +22,7 @@ class TimesReport(NamedTuple):
         step_time: the seconds of a step, without its waits; 0 if none was timed.
         waited: the seconds for which a step has waited for other ranks.
         is_hindered: whether the loop can't take steps by speed.
-        signs: from `GradientSigns.read`.
+        signs: from `GradientSigns.read`, or None if the ranks' data may differ.
         buffer_bytes: see `Loop`.
     """
 
@@ -30,7 +30,7 @@ class TimesReport(NamedTuple):
     step_time: float
     waited: float
     is_hindered: bool
-    signs: Sequence[int]
+    signs: Sequence[int] | None
     buffer_bytes: int = 0
 
 

@@ -9,6 +9,9 @@ A late merge makes that drift unstable at about half of the learning rate that D
 rule foresees it. So the ranks measure the gap, and wait for each round while it is large. Waiting
 ranks have no late merge to measure. They try again after a while, unless the learning rate has
 risen, and wait twice as long if the gap comes back.
+
+On a very slow link, even a waiting round is too thin to take all the drift back. One in a few steps
+is then merged late after all, which measures the rest. While that is large, the rounds get fuller.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from typing import NamedTuple
 
 import torch
 
+from thinwire._base.thin_rounds import AVERAGE_BITS, DENSE_BITS
 from thinwire.methods.continuous.interface import Backward
 from thinwire.wire.staging import HostCopy
 
@@ -31,7 +35,15 @@ _LIMIT_AGAIN = 0.01
 """The same after a wait, since the training is then known to be delicate."""
 
 _CALM = 0.003
-"""The gap below which fuller rounds hardly lower the loss."""
+"""The gap below which fuller rounds hardly lower the loss. With the thinnest rounds, a transformer
+has ended five times its gap above DDP, so only below this may they be as thin as the link."""
+
+_LASTING = 2 * _LIMIT
+"""The gap from which thin waiting rounds get fuller. About half of it comes from the late merge by
+which it is measured."""
+
+_DOUBLING_STEPS = 8
+"""Their bits double in so many steps, which leaves the running mean the time to follow."""
 
 _SOARING = 0.06
 """A gap that gets this far before the ranks can act has doubled in a step or two. So fast a drift
@@ -103,6 +115,8 @@ class Gap:
 
     Attributes:
         calm_steps: for so many of the last steps, the gap has been calm without a break.
+        thin_bits: of each weight in a waiting round, on a link that is too slow for an average in
+            each step. It is 0 on any other link, and until the first wait.
     """
 
     def __init__(self, state: torch.Tensor):
@@ -114,6 +128,7 @@ class Gap:
         self._num_losses = 0
         self._gap = self._steps = self._trend = 0.0
         self.calm_steps = 0.0
+        self.thin_bits = 0.0
 
     @property
     def wait(self) -> Wait:
@@ -172,8 +187,13 @@ class Gap:
         rise = (self._loss - self._lowest) / scale
         return rise if rise > _RISE and self._loss - self._lowest > self._spread else 0.0
 
-    def judge(self, reports: Collection[GapReport]) -> None:
-        """Take in all ranks' reports of a round. All have the same, and so decide alike."""
+    def judge(self, reports: Collection[GapReport], waiting_bits: float = AVERAGE_BITS) -> None:
+        """Take in all ranks' reports of a round. All have the same, and so decide alike.
+
+        Args:
+            reports: one of each rank.
+            waiting_bits: of each weight, with which a wait begins on this link.
+        """
         steps = math.fsum(report.steps for report in reports)
         rate = max(report.rate for report in reports)
         self._gap = self._gap * _MEMORY**steps + math.fsum(report.gap for report in reports)
@@ -183,11 +203,20 @@ class Gap:
         if not wait.is_on and size > (_LIMIT_AGAIN if wait.length else _LIMIT):
             length = min(max(2 * wait.length, _SHORTEST_WAIT), _LONGEST_WAIT)
             wait = Wait(is_on=True, steps_left=length, length=length, rate=rate)
+        is_lasting = False
+        if waiting_bits >= AVERAGE_BITS:
+            self.thin_bits = 0.0
+        elif wait.is_on and not wait.has_soared:
+            self.thin_bits = max(self.thin_bits, waiting_bits)
+            if is_lasting := size > _LASTING:
+                self.thin_bits *= 2 ** (min(steps, 1.0) / _DOUBLING_STEPS)
         if wait.is_on:
             # The reports of the last steps before a wait come during it.
             has_soared = bool(wait.has_soared) or (size > _SOARING and self._trend > 0)
+            has_soared |= self.thin_bits > DENSE_BITS / 2  # no signs are that full
             wait = wait._replace(has_soared=has_soared, steps_left=max(wait.steps_left - steps, 0))
-            if not wait.steps_left and rate <= wait.rate * (_DECAYED if has_soared else 1.0):
+            is_due = not (wait.steps_left or is_lasting)
+            if is_due and rate <= wait.rate * (_DECAYED if has_soared else 1.0):
                 wait = Wait(length=wait.length)
                 self._gap = self._steps = 0.0
         self._state[:] = wait

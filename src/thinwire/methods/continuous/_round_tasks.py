@@ -425,7 +425,7 @@ class Rounds:
 
     def _take_in(self, comm: Comm, news: dict[int, _News]) -> None:
         self._steering.readings = {rank: each.reading for rank, each in news.items()}
-        self._gap.judge([each.report for each in news.values()])
+        self._gap.judge([each.report for each in news.values()], self._steering.waiting_bits)
         is_saved = any(each.is_saved for each in news.values())
         has_rest = any(each.has_rest for each in news.values()) and not is_saved
         self.needs_dense_round = has_rest and all(x.is_ending for x in news.values())

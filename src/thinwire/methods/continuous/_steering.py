@@ -111,6 +111,11 @@ class Steering:
         return max((each.bit_time for each in self.readings.values()), default=0.0)
 
     @property
+    def waiting_bits(self) -> float:
+        """Those with which a wait begins. All ranks have the same readings, and so this figure."""
+        return waiting_bits(max(self.step_times), self._bit_time)
+
+    @property
     def round_seconds(self) -> float:
         """The time of a round in the present form."""
         return self.latency + self.form.bits * self._bit_time
@@ -148,6 +153,8 @@ class Steering:
         has_soared: bool = False,
         is_thrifty: bool = False,
         spacing: int = 1,
+        is_calm: bool = False,
+        thin_bits: float = 0.0,
     ) -> RoundForm:
         """The form of the next offer.
 
@@ -157,7 +164,10 @@ class Steering:
             has_soared: see `waiting_bits`.
             is_thrifty: whether more bytes would slow the steps, and hardly lower the loss.
             spacing: the steps from one offer to the next.
+            is_calm: see `choose_form`.
+            thin_bits: see `Gap`.
         """
+        least = max(waiting_bits(step, self._bit_time, has_soared), thin_bits)
         self.form = choose_form(
             step=step,
             latency=self.latency,
@@ -165,8 +175,9 @@ class Steering:
             headers=header_bits(self._numel, len(self.readings)),
             min_steps=max(spacing, self.settings.min_steps),
             max_steps=self.settings.max_steps,
-            least=waiting_bits(step, self._bit_time, has_soared) if is_waiting else 0.0,
+            least=least if is_waiting else 0.0,
             most=thrifty_bits(step, self._numel) if is_thrifty else math.inf,
+            is_calm=is_calm,
             may_thin=self.settings.signs,
             least_seconds=self._least_seconds,
             last=self.form,

@@ -5,7 +5,7 @@ waits in three cases:
 
 * The gap between the ranks' losses and that of their mean is large (`_gap.py`). Each step then
   waits for its own round. So does a step without a loss by which to measure the gap.
-* The link hasn't carried an average for `max_steps`.
+* The link hasn't carried an average for `max_steps`. While the gap stays calm, any round is one.
 * It is several steps ahead of a slower rank. Such a lead would last, and gain no time.
 
 A script may load other weights, which the ranks then do at the same step but at different times. An
@@ -80,6 +80,9 @@ _PAUSE = 2
 _WAITING_GAIN = 0.8
 """Signs are larger than their entries, which grow on until the merge. While the steps wait, they
 get so much of that size. With all of it, a linear model diverged at a rate that DDP bears."""
+
+_MEASURED_EVERY = 4
+"""While the steps wait for thin rounds, one in so many doesn't, so that the gap is measured."""
 
 _JUMP_STEPS = 10
 """An edit is a jump from so many times a step's change, or from as many as a round has steps. A
@@ -167,7 +170,9 @@ class Stream:
         self._merged = Settled()
         self._is_overdue = False
         self._misses_loss = False  # in the last step
-        self._has_told = self._has_sent_signs = False
+        self._has_sent_signs = False
+        self._told_bits = 0.0  # of the waiting rounds whose cost the user knows
+        self._is_measuring = False  # whether the last step has left its round for that
         self._has_rest = True
         self._is_saved = False
         self._warnings: set[str] = set()
@@ -193,6 +198,11 @@ class Stream:
     def _may_soar(self) -> bool:
         """Whether the drift may outgrow a round of signs. Only a loss would show that."""
         return self._misses_loss or bool(self._gap.wait.has_soared)
+
+    @property
+    def _stays_calm(self) -> bool:
+        """Thin rounds measure the gap with much noise, so one calm step shows nothing."""
+        return self._gap.calm_steps >= self._method.max_steps
 
     @property
     def global_steps(self) -> float:
@@ -248,9 +258,14 @@ class Stream:
             backward = Backward(w.loss, w.replica.lr)
         else:
             backward = self._script.take_backward(has_slope=isinstance(self._slope, torch.Tensor))
-        self._gap.note_step(share, self._slope, backward)
+        slope = self._slope * _MEASURED_EVERY if self._is_measuring else self._slope
+        self._gap.note_step(share, slope, backward)
         self._slope = 0.0
-        if self._is_waiting:
+        is_thin = self._is_waiting and self._gap.thin_bits > 0 and not self._may_soar
+        self._is_measuring = is_thin and self._steps % _MEASURED_EVERY == 0
+        if self._is_measuring:
+            self._begin_round()
+        elif self._is_waiting:
             self._take_own_round()
             # One rank's second round may have met another's first. So they all go on to a round
             # without a new step, or they would take their steps in turns from then on.
@@ -389,11 +404,18 @@ class Stream:
         return 2 if self._may_soar and self._w.size > 2 else 1
 
     def _choose(self) -> RoundForm:
-        w, has_soared = self._w, self._may_soar
+        w, gap = self._w, self._gap
         # Bytes cost the processor, which a GPU's steps don't miss.
-        is_thrifty = self._gap.is_calm and w.params.is_cpu and not w.comm.simulated
-        step, spacing = self._step_time, self._spacing
-        return self._steering.choose(step, self._is_waiting, has_soared, is_thrifty, spacing)
+        is_thrifty = gap.is_calm and w.params.is_cpu and not w.comm.simulated
+        return self._steering.choose(
+            self._step_time,
+            is_waiting=self._is_waiting,
+            has_soared=self._may_soar,
+            is_thrifty=is_thrifty,
+            spacing=self._spacing,
+            is_calm=self._stays_calm,
+            thin_bits=gap.thin_bits,
+        )
 
     def _oldest(self) -> float:
         return self._steps - self._model.averaged
@@ -427,11 +449,12 @@ class Stream:
             return None
         w = self._w
         averages = min(form.bits / AVERAGE_BITS, 1.0)
+        is_partial = form.height > 0 and not self._stays_calm
         offer = Offer(
             step=self._steps,
             num_steps=self._steps - self._offered,
             averages=averages,
-            worth=self._method.max_steps * averages if form.height else math.inf,
+            worth=self._method.max_steps * averages if is_partial else math.inf,
             height=form.height,
             num_parts=self._rounds.num_parts,
             gain=_WAITING_GAIN if form.height and self._is_waiting else 1.0,
@@ -475,24 +498,28 @@ class Stream:
         script = self._script
         self._misses_loss = script is not None and self._steps > 1 and script.misses_loss()
         stage = Stage.WAITING if self._gap.wait.is_on or self._misses_loss else Stage.OVERLAPPING
-        if stage is self._stage:
-            return
+        has_changed = stage is not self._stage
         self._stage = stage
         step = self._global_step or self._first_step + self._steps
-        if self._has_told and not self._w.rank:
+        if self._is_waiting and not self._told_bits:
+            self._tell_of_waiting(f"from step {step:.0f} on, {self._why_steps_wait()}")
+        elif self._is_waiting and self._steering.form.bits >= 2 * self._told_bits:
+            self._tell_of_waiting(f"from step {step:.0f} on, the ranks' drift needs fuller rounds")
+        elif has_changed and not self._w.rank:
             explain(f"from step {step:.0f} on, {'each' if self._is_waiting else 'no'} step waits")
-        elif not self._has_told:
-            self._has_told = True
-            line = f"from step {step:.0f} on, {self._cost_of_waiting()}"
-            if self._script is not None:
-                self._script.say(line)
-            elif not self._w.rank:
-                tell(line)
 
-    def _cost_of_waiting(self) -> str:
+    def _why_steps_wait(self) -> str:
+        cause = "the ranks' weights drift so far apart that the loss suffers"
+        if not self._gap.wait.is_on:
+            cause = "thinwire sees no loss by which to measure the ranks' drift"
+        return f"each step waits for its own round, since {cause}"
+
+    def _tell_of_waiting(self, opening: str) -> None:
+        """Say what a waiting step costs: at the first wait, and once one host would be sooner."""
         w, steering = self._w, self._steering
         step = self._step_time
-        self._choose()
+        is_first = not self._told_bits
+        self._told_bits = self._choose().bits
         waiting = step + self._rounds_in_step * steering.round_seconds
         # A host's ranks would each take so many times their samples, without the slow link.
         shares, readings = w.plan.shares, steering.readings
@@ -501,20 +528,24 @@ class Stream:
             sum(shares[r] / (readings[r].step or step) for r in x if r in readings) for x in hosts
         ]
         alone = sum(shares) / max(rates) if step else math.inf
-        cause = "the ranks' weights drift so far apart that the loss suffers"
         end = "the drift has calmed down"
         if not self._gap.wait.is_on:
-            cause = "thinwire sees no loss by which to measure the ranks' drift"
             end = "its gradients come from backward() or torch.autograd.grad()"
         line = (
-            f"each step waits for its own round, since {cause}. A step then takes about "
-            f"{format_time(waiting)} in place of {format_time(step)}, until {end}"
+            f"{opening}. A step then takes about {format_time(waiting)} in place of "
+            f"{format_time(step)}, until {end}"
         )
-        if steering.form.bits < AVERAGE_BITS:
-            line += ". So slow a link can't take all the drift back, and the loss may end higher"
         if alone < waiting and (self._script is None or self._steps >= _TIMED_FROM):
             line += f". One host alone would be sooner, with at most {format_time(alone)} a step"
-        return line
+            self._told_bits = math.inf
+        elif not is_first:
+            if not w.rank:
+                explain(line)
+            return
+        if self._script is not None:
+            self._script.say(line)
+        elif not w.rank:
+            tell(line)
 
     def _keep_near(self) -> None:
         """Wait while this worker is too far ahead of another. Blocks."""
@@ -583,7 +614,7 @@ class Stream:
             last._rounds.wait_for_end()  # it writes the same common model
             # Each worker has merged other sums, and fragments that differ would travel in float32.
             last._model.absorb(w.comm)
-            self._has_told = last._has_told
+            self._told_bits = last._told_bits
         serial = next(_serial)
         # One host may have to compile the kernels while the others have them. These wait for it
         # here, where their clocks stand still too, and not in a later step.
