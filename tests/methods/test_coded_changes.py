@@ -16,7 +16,7 @@ from torch.utils._pytree import tree_leaves
 from thinwire._base.scattered import Scattered
 from thinwire._base.thin_rounds import DENSE_BITS, MOST_HEIGHT, bits_of, height_for
 from thinwire.compress import _native
-from thinwire.compress._signs import LEAST_SIZE, OVERSHOOT, table_of
+from thinwire.compress._signs import LEAST_SIZE, OVERSHOOT, entries_of, table_of
 from thinwire.compress.changes import add_changes, code_difference, prepare_device
 from thinwire.compress.few_bits import BLOCK, from_e3m0, to_e3m0
 from thinwire.errors import InputError
@@ -388,3 +388,35 @@ def test_a_thin_round_of_gpt2_has_few_launches_and_only_its_selection_reads_all_
     assert len(operators.sizes) <= (220 if frozen else 200)
     # The difference, its largest entries and its smallest.
     assert sum(size > count / height for size in operators.sizes) == 3 * len(parts)
+
+
+class AsOnCuda(TorchDispatchMode):
+    """CUDA's integer operators compute in the type of `out=`, and a CPU's in that of the inputs."""
+
+    def __torch_dispatch__(self, op, types, args=(), kwargs=None):
+        kwargs = kwargs or {}
+        out = kwargs.get("out")
+        if out is not None and not out.is_floating_point():
+            args = [x.to(out.dtype) if torch.is_tensor(x) else x for x in args]
+        return op(*args, **kwargs)
+
+
+@pytest.mark.parametrize(("height", "num_parts"), [(0, 1), (3, 1), (191, 1), (15, 3)])
+def test_a_change_is_read_alike_under_cudas_rules_for_integers(height, num_parts):
+    x = torch.randn(7001, generator=torch.Generator().manual_seed(0))
+    expected, theta = torch.zeros(2, len(x))
+    add_changes(expected, [code_difference(x, None, [], height, num_parts)])
+    with without_kernels(), AsOnCuda():
+        add_changes(theta, [code_difference(x, None, [], height, num_parts)])
+    assert theta.equal(expected)
+
+
+def test_a_device_that_misreads_the_signs_fails_its_trial():
+    def misread(*args):
+        place_TK, sign_TBC = entries_of(*args)
+        return place_TK, -sign_TBC.abs()
+
+    with without_kernels():
+        assert prepare_device(torch.device("cpu"))
+        with mock.patch("thinwire.compress.changes.entries_of", misread):
+            assert not prepare_device(torch.device("cpu"))

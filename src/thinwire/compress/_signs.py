@@ -171,8 +171,8 @@ def entries_of(signs: Signs, count: int, parts_T: torch.Tensor | None = None) ->
     num_bits = code_bits(signs.height)
     shifts = shifts_on(signs.bits.device)[num_bits, : _WORD_BITS // num_bits]
     highest = (signs.bits.view(torch.int64)[:, :, None] << shifts[:, None]).flatten(2)
-    code_TBC = torch.empty_like(highest, dtype=torch.int32)
-    torch.bitwise_right_shift(highest, _WORD_BITS - num_bits, out=code_TBC)  # with their signs
+    # The shift keeps their signs. It can't write to int32, since CUDA then cuts its input first.
+    code_TBC = highest.bitwise_right_shift_(_WORD_BITS - num_bits).int()
     del highest
     sign_TBC = code_TBC.sign()
     row_TK = code_TBC.abs_().flatten(1)

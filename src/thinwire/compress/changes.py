@@ -19,7 +19,6 @@ import torch
 
 from thinwire._base.scattered import Scattered
 from thinwire._base.thin_rounds import SIGN_BYTES, code_bits
-from thinwire.compress import _signs
 from thinwire.compress._native import change_kernels
 from thinwire.compress._signs import Entries, Signs, entries_of, room_for, table_of, to_signs
 from thinwire.compress.few_bits import BLOCK, from_e3m0, to_e3m0
@@ -35,6 +34,9 @@ DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 MOST_TERMS = 4
 """That the kernels take at once, since each length of a tuple is compiled anew. A round has at most
 three, and more take the form in torch operations."""
+
+_TRIED = 4099
+"""Values with which a device is tried. They fill no whole block or table."""
 
 _NO_WORDS = np.empty(0, np.uint16), 0
 _NO_PARTS = np.empty((0, 3), np.int64), 0
@@ -75,11 +77,25 @@ def check_change(change: Change, count: int) -> None:
         )
 
 
-def prepare_device(device: torch.device) -> None:
-    """Bring the tables of the codes to a GPU now. That waits for it."""
-    _signs.shifts_on(device)
-    _pairs_on(device)
-    to_e3m0(torch.zeros(BLOCK, dtype=torch.float32, device=device))
+def prepare_device(device: torch.device) -> bool:
+    """Bring the tables of the codes to a GPU now, and try them there. That waits for it.
+
+    Returns:
+        Whether its codes come near a vector, and it reads them as a CPU does. Torch's operators
+        differ between devices, and a wrong reading would spoil the model without any error.
+    """
+    x = torch.arange(_TRIED, dtype=torch.float32, device="cpu").sin()
+    for height in (0, 3, 191):
+        change = code_difference(x.to(device), None, [], height)
+        on_device, on_cpu = torch.zeros_like(x, device=device), torch.zeros_like(x)
+        add_changes(on_device, [change])
+        if on_device.is_meta:
+            continue
+        bits, scale_B = (torch.as_tensor(y, device="cpu").numpy() for y in change[:2])
+        add_changes(on_cpu, [change._replace(bits=bits, scale_B=scale_B)])
+        if not (on_device.cpu().equal(on_cpu) and (x - on_cpu).norm() < x.norm()):
+            return False
+    return True
 
 
 # Offers.

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 import torch
 from torch.distributed import ReduceOp
 
+from thinwire._base.torch_internals import never_compile
 from thinwire.collectives._backend.errors import UnsupportedError
 
 Result = TypeVar("Result")
@@ -81,6 +82,8 @@ def takes(*parameters: str) -> Callable[[Callable[..., Result]], Callable[..., R
                 options.read(value)
             return method(group, *leading, options)
 
+        # DDP calls from C++ while a compiler is at work, which would take up our frames.
+        never_compile(call)
         return call
 
     return decorate

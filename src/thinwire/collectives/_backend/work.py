@@ -15,6 +15,7 @@ import torch.distributed as dist
 
 from thinwire._base.fibers import inside_backward
 from thinwire._base.patching import patch
+from thinwire._base.torch_internals import never_compile
 from thinwire.collectives._backend.call import Call
 from thinwire.collectives._backend.errors import UnsupportedError, for_script
 
@@ -106,6 +107,10 @@ class Work(dist.Work):
         if self._call.stream is not None:
             torch.accelerator.set_stream(self._call.stream)
         trigger.set_result(None)
+
+
+never_compile(Work.wait)  # see `takes`
+never_compile(Work.get_future)
 
 
 @functools.cache

@@ -623,9 +623,11 @@ class Stream:
             prepare_changes(self._theta, COMPILED_FROM)
             self._number, parts = among_survivors(w.comm, lambda comm: self._agree(comm, serial))
         if has_room(w.params, parts):
-            prepare_device(w.params.device)
-            self._theta = self._theta.to(w.params.device)
-            w.state.theta = self._theta
+            if prepare_device(w.params.device):
+                self._theta = self._theta.to(w.params.device)
+                w.state.theta = self._theta
+            else:
+                tell(f"{w.params.device} fails a test of the rounds' codes, so the CPU makes them")
         self._model = CommonModel(self._theta, parts, w.params.device)
         rests = Rests(self._device_for_sums(parts))
         self._rounds = Rounds(self._model, self._steering, self._gap, rests, w.params.dtype)

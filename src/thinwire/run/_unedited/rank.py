@@ -236,6 +236,7 @@ def _run(watch: _Watch, report: RunReport, script: Callable[[], None]) -> int:
         advice = watch.explain(error)
         suggest_split(error)
         _suggest_share(error)
+        _suggest_allocator(error)
         # 4. Save before the launcher is told, since it then ends the ranks of all hosts.
         save_splits(error)
         watch.rescue.save_after(error)
@@ -603,6 +604,14 @@ class _Watch:
 def _suggest_share(error: BaseException) -> None:
     if _FOR_ONE_PC.search(str(error)):
         error.add_note(f"thinwire: here the script is one of several ranks. {_SHARE}")
+
+
+def _suggest_allocator(error: BaseException) -> None:
+    if "allocator backend parsed at load time" in str(error):
+        error.add_note(
+            "thinwire: torch is loaded before the script, which is too late to choose its "
+            "allocator. Set PYTORCH_CUDA_ALLOC_CONF in the shell, on each host"
+        )
 
 
 def _line(words: Sequence[Any]) -> str:
