@@ -318,3 +318,29 @@ def on_a_card(rank, size):
 def test_on_a_card_the_communication_thread_never_touches_its_memory():
     for result in run_processes(on_a_card, 2, env=FORCED):
         assert result == (pytest.approx(0, abs=1e-6), [0, 1], {"thinwire-copy"})
+
+
+def frames_under_the_compiler(rank, size):
+    from torch._dynamo import convert_frame
+
+    dist.init_process_group("gloo")
+    files, plain = set(), convert_frame._compile
+
+    def note(code, *args, **kwargs):
+        files.add(code.co_filename)
+        return plain(code, *args, **kwargs)
+
+    convert_frame._compile = note
+    model = DistributedDataParallel(torch.nn.BatchNorm1d(4))
+    compiled = torch.compile(model, backend="eager")
+    for _ in range(2):
+        compiled(torch.randn(3, 4)).sum().backward()
+    name = type(dist.group.WORLD).__name__
+    dist.destroy_process_group()
+    return name, files
+
+
+def test_a_compiled_ddp_that_sends_its_buffers_compiles_nothing_of_the_backend():
+    for name, files in run_processes(frames_under_the_compiler, 2, env_of=[FORCED] * 2):
+        assert (name, bool(files)) == ("WireGroup", True)
+        assert not [file for file in files if "thinwire" in Path(file).parts]

@@ -189,10 +189,11 @@ def judged(gaps, waiting_bits):
 
 def test_thin_waiting_rounds_get_fuller_for_as_long_as_the_gap_lasts():
     assert judged([0.03] * 24, 0.1).thin_bits == 0.1
-    fuller = judged([0.05] * 20 + [0.0] * 10, 0.1)
+    assert judged([0.1] * 4 + [0.0] * 20, 0.1).thin_bits == 0.1
+    fuller = judged([0.05] * 28 + [0.0] * 3, 0.1)
     assert 0.4 < fuller.thin_bits < 0.6
     assert (fuller.wait.is_on, fuller.wait.has_soared) == (True, False)
-    assert judged([0.05] * 40, 0.1).wait.has_soared
+    assert judged([0.05] * 50, 0.1).wait.has_soared
 
 
 def test_a_link_that_carries_an_average_in_each_wait_gets_no_fuller_rounds():
@@ -213,7 +214,7 @@ def test_a_drift_that_thin_waiting_rounds_leave_is_measured_and_taken_back(train
     assert sum("One host alone would be sooner" in line for line in fuller.lines) == 1
     monkeypatch.setattr(_stream, "_MEASURED_EVERY", 10 * STEPS)
     blind = train(0.05, slower=200)
-    assert late_step(fuller) > 3 * late_step(blind)
+    assert late_step(fuller) > 2 * late_step(blind)
 
 
 def test_one_host_is_named_when_fuller_rounds_make_it_sooner(train):

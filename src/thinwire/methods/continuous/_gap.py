@@ -59,6 +59,8 @@ _DECAYED = 0.7
 _MEMORY = 0.9
 """What a step keeps of the earlier ones, in each running mean."""
 
+_REMEMBERED_STEPS = round(1 / (1 - _MEMORY))
+
 _FEWEST_STEPS = 5
 """The gap is spread over at least so many steps, since a single one has much noise."""
 
@@ -208,7 +210,9 @@ class Gap:
             self.thin_bits = 0.0
         elif wait.is_on and not wait.has_soared:
             self.thin_bits = max(self.thin_bits, waiting_bits)
-            if is_lasting := size > _LASTING:
+            # At first, the running mean still has the gap from before the wait.
+            is_lasting = size > _LASTING and wait.length - wait.steps_left >= _REMEMBERED_STEPS
+            if is_lasting:
                 self.thin_bits *= 2 ** (min(steps, 1.0) / _DOUBLING_STEPS)
         if wait.is_on:
             # The reports of the last steps before a wait come during it.
