@@ -83,7 +83,7 @@ def make(run: Run, data: Path, log: Path) -> Row:
                 words = ["-m", "thinwire", "join", invitation_in(log, started[0]), "--yes"]
             else:
                 shutil.copy(HERE / SCRIPTS[run.model], home / "train.py")
-                words = _command(run, data, home if run.way == "apart" else folder)
+                words = _command(run, data)
             core = sorted(os.sched_getaffinity(0))[host]
             command = ["taskset", "-c", str(core), sys.executable, *words]
             output = second_output if host and run.has_thinwire else first_output
@@ -99,7 +99,9 @@ def make(run: Run, data: Path, log: Path) -> Row:
                 time.sleep(0.05)
             quota.enter_context(at_half_speed(started[1].pid))
         await_end(started, log)
-        ranks = [json.loads(file.read_text()) for file in sorted(folder.glob("**/[01].json"))]
+        # Under thinwire, the first host has fetched the joiner's file.
+        files = sorted(folder.glob("host0/[01].json" if run.has_thinwire else "host*/[01].json"))
+        ranks = [json.loads(file.read_text()) for file in files]
         sent = sum(lab.counters(host).sent for host in range(hosts))
     # The first host's lines, without the folder of this run.
     said = log.read_text().splitlines()
@@ -107,9 +109,9 @@ def make(run: Run, data: Path, log: Path) -> Row:
     return code | _figures(ranks) | {"sent": sent, "told": told}
 
 
-def _command(run: Run, data: Path, out: Path) -> list[str]:
+def _command(run: Run, data: Path) -> list[str]:
     script = ["train.py", str(data.resolve()), f"--held-out={run.held_out}"]
-    script += flags_of(out=out, steps=run.steps, batch=run.batch, seed=run.seed)
+    script += flags_of(out=".", steps=run.steps, batch=run.batch, seed=run.seed)
     if run.model != "resnet":
         script.append(f"--model={run.model}")
     if run.has_thinwire:

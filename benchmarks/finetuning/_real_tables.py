@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from statistics import fmean, stdev
+from collections.abc import Sequence
+from statistics import fmean
 from typing import NamedTuple
 
 from common._stored_rows import Row
@@ -77,21 +77,6 @@ def details(contests: Sequence[Contest]) -> str:
     for contest in contests:
         parts += [f"### {contest.title}", markdown([_row(contest, way) for way in contest.ways])]
     return "\n\n".join(parts)
-
-
-def paired(seeds: Sequence[int], runs: Mapping[str, Sequence[Row]]) -> str:
-    """Each seed's held-out loss, and how far each way ends above DDP with the same seed."""
-    rows = []
-    for name, results in runs.items():
-        row = {"held-out loss": name}
-        row |= {f"seed {x}": f"{run['loss']:.3f}" for x, run in zip(seeds, results, strict=True)}
-        pairs = zip(results, runs["DDP"], strict=True)
-        above = [100 * (run["loss"] / exact["loss"] - 1) for run, exact in pairs]
-        error = stdev(above) / len(above) ** 0.5
-        row["above DDP's, %"] = "" if name == "DDP" else f"{fmean(above):+z.1f} ± {error:.1f}"
-        row["accuracy, %"] = f"{100 * fmean(run['accuracy'] for run in results):.1f}"
-        rows.append(row)
-    return markdown(rows)
 
 
 def _row(contest: Contest, way: str) -> dict[str, str]:

@@ -1,13 +1,13 @@
 """`thinwire run` with its defaults on real models: two hosts, a slow link, and no sleeps.
 
     pip install torchft==0.2.0 opentelemetry-sdk==1.39.0
-    sudo python benchmarks/finetuning/real_models.py --text TEXT --cifar PLACE      three hours
+    sudo python benchmarks/finetuning/real_models.py --text TEXT --cifar PLACE      about an hour
     python benchmarks/finetuning/real_models.py                     only writes the tables
 
-An unedited script fine-tunes distilgpt2, with LoRA or whole, and another one trains ResNet-18 on
-CIFAR-10. They run on the faster host alone, under `thinwire run --hosts 2`, and under its peers:
-DDP and torchft's streaming DiLoCo. Runs in --out are not repeated. real_models.md has the method
-and the results.
+An unedited script fine-tunes distilgpt2, with LoRA or whole, or trains a small GPT-2 from scratch.
+Another one trains ResNet-18 on CIFAR-10. They run on the faster host alone, under `thinwire run
+--hosts 2`, and under its peers: DDP and torchft's streaming DiLoCo. Runs in --out are not repeated.
+real_models.md has the method and the results.
 
 `make bench` leaves this script out: it needs arguments.
 """
@@ -25,15 +25,14 @@ from typing import NamedTuple
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from choosing._transformer_task import library_sources
 from common._stored_rows import Row, StoredRows
 from common.netns import why_not
 from finetuning._real_runs import Run, make
-from finetuning._real_tables import Contest, details, overview, paired
+from finetuning._real_tables import Contest, details, overview
 from finetuning.finetune import FAST
 
 RESULTS = Path(__file__).resolve().parents[1] / "results/real_models.jsonl"
-SEED_RESULTS = RESULTS.with_name("real_models_seeds.jsonl")
-"""The runs of which only the loss counts, so that they can be repeated without the timed ones."""
 PAGE = Path(__file__).resolve().with_name("real_models.md")
 PLACE = re.compile(r"(?s)(?<=<!-- written by real_models.py -->\n).*?(?=<!-- end -->)")
 PERIODS = (100, 40, 20)
@@ -41,7 +40,8 @@ PERIODS = (100, 40, 20)
 
 LENGTHS = (0.75, 0.5, 0.25)
 """Of one host's shorter trainings, each with its own schedule, as parts of the whole one."""
-PAIRED_SEEDS = (1, 2, 3, 4, 5)
+_SOURCE_CHARACTERS = 2_000_000
+"""Of the standard library. The training from scratch sees none of them twice."""
 HOSTS = {False: "equal hosts", True: "uneven hosts"}
 
 Get = Callable[[Run], Row]
@@ -56,13 +56,15 @@ class Training(NamedTuple):
     seeds: tuple[int, ...]
     few_steps: int
     """Of a run that only measures a speed."""
+    period: int = 0
+    """Of torchft, where all weights train: the shortest round that the link carries meanwhile."""
 
 
 LORA = Training(
     "LoRA on distilgpt2",
     Run("lora", "", steps=200, batch=1, seed=0, link="20mbit", delay=0.05, held_out=128),
     unevens=(False, True),
-    seeds=(1, 2),
+    seeds=(1,),
     few_steps=24,
 )
 FULL = Training(
@@ -71,6 +73,15 @@ FULL = Training(
     unevens=(False,),
     seeds=(1,),
     few_steps=10,
+    period=100,
+)
+SCRATCH = Training(
+    "A small GPT-2 from scratch",
+    Run("scratch", "", steps=480, batch=8, seed=0, link="10mbit", delay=0.01, held_out=512),
+    unevens=(False,),
+    seeds=(1,),
+    few_steps=24,
+    period=80,
 )
 RESNET = Training(
     "ResNet-18",
@@ -120,9 +131,8 @@ def contest(training: Training, seed: int, uneven: bool, get: Get) -> dict[str, 
     found["auto"] = get(run._replace(way="auto"))
     if training is LORA:
         found["torchft"] = get(run._replace(way="torchft", period=torchfts_period(get)))
-    if training is FULL:
-        # The link is busy for most of one round. With more rounds, torchft would wait for it.
-        found["torchft"] = get(run._replace(way="torchft", period=run.steps))
+    if training.period:
+        found["torchft"] = get(run._replace(way="torchft", period=training.period))
     else:
         # DDP's steps are all alike, so a few of them give its time.
         timed, whole = get(short._replace(way="ddp")), get(on_a_fast_link(run._replace(way="ddp")))
@@ -145,13 +155,6 @@ def contests(training: Training, get: Get) -> list[Contest]:
     return [Contest(f"{training.title}, {HOSTS[uneven]}", each) for uneven, each in found.items()]
 
 
-def paired_runs(get: Get) -> dict[str, list[Row]]:
-    """ResNet-18 with each of `PAIRED_SEEDS`: under DDP, and by default on each pair of hosts."""
-    runs = {"DDP": on_a_fast_link(RESNET.whole._replace(way="ddp"))}
-    runs |= {hosts: RESNET.whole._replace(way="auto", uneven=x) for x, hosts in HOSTS.items()}
-    return {name: [get(run._replace(seed=x)) for x in PAIRED_SEEDS] for name, run in runs.items()}
-
-
 def stored_in(file: Path) -> Get:
     """Exits if a run is missing."""
 
@@ -164,14 +167,14 @@ def stored_in(file: Path) -> Get:
 
 def stored_contests(file: Path = RESULTS) -> list[Contest]:
     """Those of all trainings."""
-    return [x for training in (LORA, FULL, RESNET) for x in contests(training, stored_in(file))]
+    trainings = LORA, FULL, SCRATCH, RESNET
+    return [x for training in trainings for x in contests(training, stored_in(file))]
 
 
 def page(file: Path = RESULTS) -> str:
     """The text that real_models.md should have."""
     found = stored_contests(file)
-    by_seeds = paired(PAIRED_SEEDS, paired_runs(stored_in(SEED_RESULTS)))
-    tables = overview(found), details(found), by_seeds
+    tables = overview(found), details(found)
     *texts, last = PLACE.split(PAGE.read_text("utf-8"))
     return "".join(f"{x}\n{table}\n\n" for x, table in zip(texts, tables, strict=True)) + last
 
@@ -192,6 +195,8 @@ def measure(options: argparse.Namespace, folder: Path) -> None:
         sys.exit(reason)
     rows = StoredRows(options.out)
     data = {"lora": options.text, "full": options.text, "resnet": folder / "images.pt"}
+    data["scratch"] = folder / "sources.txt"
+    data["scratch"].write_text("".join(library_sources())[:_SOURCE_CHARACTERS], "utf-8")
 
     def train(run: Run) -> Row:
         result = make(run, data[run.model], folder / "log")
@@ -207,13 +212,12 @@ def measure(options: argparse.Namespace, folder: Path) -> None:
         for kind in (AutoTokenizer, AutoModelForCausalLM):  # the hosts reach no hub
             kind.from_pretrained("distilbert/distilgpt2")
         torchfts_period(get)
+        contests(SCRATCH, get)
         contests(FULL, get)
         contests(LORA, get)
     if options.cifar:
         save_images(options.cifar, data["resnet"])
         contests(RESNET, get)
-        seeds = StoredRows(options.out.with_stem(f"{options.out.stem}_seeds"))
-        paired_runs(lambda run: seeds.get(run._asdict(), lambda: train(run)))
 
 
 def main() -> None:

@@ -232,6 +232,17 @@ def test_variables_are_watched_where_python_cannot_monitor_calls(tmp_path, monke
     assert outcome(tmp_path, *HARMLESS["meters"])[0] == "shares"
 
 
+GENERATED = """
+names = dict(__name__="torch._inductor.runtime.compile_tasks.cabc", __file__="/cache/cabc.py")
+exec("def call(x): return x.sum().item()", names)
+"""
+
+
+def test_code_that_a_compiler_has_generated_is_not_watched(tmp_path):
+    """A copy of its numbers would lie in the pool of a CUDA graph, which torch refuses."""
+    assert outcome(tmp_path, "names['call'](good)", before=GENERATED)[0] == "shares"
+
+
 def test_steady_steps_are_not_watched(tmp_path, monkeypatch):
     step = "if step > 30: assert sys.monitoring.get_tool(4) is None"
     reads, plain = [], NumberWatch._read_variables

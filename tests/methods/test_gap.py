@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from thinwire._base.thin_rounds import DENSE_BITS
 from thinwire.methods import Continuous
 from thinwire.methods.continuous import _gap, _stream
 from thinwire.wire.base import Work
@@ -192,8 +193,13 @@ def test_thin_waiting_rounds_get_fuller_for_as_long_as_the_gap_lasts():
     assert judged([0.1] * 4 + [0.0] * 20, 0.1).thin_bits == 0.1
     fuller = judged([0.05] * 28 + [0.0] * 3, 0.1)
     assert 0.4 < fuller.thin_bits < 0.6
-    assert (fuller.wait.is_on, fuller.wait.has_soared) == (True, False)
-    assert judged([0.05] * 50, 0.1).wait.has_soared
+    assert judged([0.05] * 80, 0.1).thin_bits == DENSE_BITS
+    assert judged([0.05] * 22 + [0.0] * 40, 0.1).thin_bits < fuller.thin_bits / 2
+
+
+def test_no_try_is_made_while_even_the_waiting_rounds_leave_a_large_gap():
+    assert judged([0.03] * 100, 0.1).wait.length == 32
+    assert judged([0.03] * 100, 1.0).wait.length > 32
 
 
 def test_a_link_that_carries_an_average_in_each_wait_gets_no_fuller_rounds():

@@ -7,6 +7,7 @@ import sys
 import sysconfig
 from pathlib import PurePath
 from types import FrameType
+from typing import Any
 
 _BELOW_PROGRAMS = frozenset({"torch", "thinwire"})
 """They may be run from a clone, and are still no part of any program."""
@@ -29,6 +30,17 @@ def package_of(frame: FrameType) -> str:
 def is_scripts_own(frame: FrameType) -> bool:
     """Whether a frame runs code that the user has written or cloned, and not installed."""
     return not is_installed(frame.f_code.co_filename) and package_of(frame) not in _BELOW_PROGRAMS
+
+
+def is_own_module(variables: dict[str, Any]) -> bool:
+    """The same for a module's global variables. The program that was started always counts.
+
+    Inductor's generated modules lie in a cache, but have names inside torch.
+    """
+    name, file = str(variables.get("__name__")), variables.get("__file__")
+    if name.partition(".")[0] in _BELOW_PROGRAMS or not isinstance(file, str):
+        return False
+    return name == "__main__" or not is_installed(file)
 
 
 def is_programs(frame: FrameType) -> bool:

@@ -25,7 +25,7 @@ from torch.utils.data import Dataset, Sampler
 
 from thinwire._base import log
 from thinwire._base.captures import is_capturing
-from thinwire._base.own_code import is_installed
+from thinwire._base.own_code import is_own_module
 from thinwire._base.patching import this_thread
 from thinwire.loop.base._frames import homes_of, variables_of
 from thinwire.loop.batches._feed import Feed
@@ -167,7 +167,7 @@ class NumberWatch:
     def _read_variables(self, model: torch.nn.Module) -> None:
         seen: set[int] = set()
         # Of a recursive function's frames, only the outermost counts.
-        frames = {frame.f_code: frame for frame in _stack() if _is_own(frame.f_globals)}
+        frames = {frame.f_code: frame for frame in _stack() if is_own_module(frame.f_globals)}
         for code, frame in reversed(frames.items()):
             for name, value in _items(
                 dict(reversed(variables_of(frame))), None
@@ -182,12 +182,12 @@ class NumberWatch:
     def _on_call(self, code: CodeType, _: int, callee: Any, first: Any) -> Any:
         frame: Any = sys._getframe(2 if code is _FORMAT else 1)
         is_forked = this_thread()[0] != self._thread[0]  # a loader's worker never hears of `stop`
-        if is_forked or not _is_own(frame.f_globals):
+        if is_forked or not is_own_module(frame.f_globals):
             return None if code is _FORMAT else _monitoring.DISABLE
         callee = callee.__func__ if type(callee) is MethodType else callee
         if type(callee) is FunctionType:
             # Its further arguments show only when it has begun.
-            is_new = callee.__code__ not in self._callees and not _is_own(callee.__globals__)
+            is_new = callee.__code__ not in self._callees and not is_own_module(callee.__globals__)
             if is_new and self._tool is not None:
                 self._callees.add(callee.__code__)
                 _monitoring.set_local_events(
@@ -200,7 +200,7 @@ class NumberWatch:
     @uncompiled
     def _on_start(self, *_: Any) -> None:
         frame = sys._getframe(1)
-        if frame.f_back is not None and _is_own(frame.f_back.f_globals):
+        if frame.f_back is not None and is_own_module(frame.f_back.f_globals):
             self._hand_over(frame.f_back, dict(frame.f_locals), Kind.VARIABLE)
 
     def _hand_over(self, frame: FrameType, value: Any, kind: Kind) -> None:
@@ -232,7 +232,7 @@ class NumberWatch:
             if not issubclass(cls, dict | list | tuple | deque):
                 home = next(homes_of(value), {})
                 is_plain = cls in (SimpleNamespace, Namespace)
-                is_entered = is_plain or _is_own(home)
+                is_entered = is_plain or is_own_module(home)
                 if seen is None or not is_entered or issubclass(cls, Dataset | Sampler):
                     return
                 code = code if is_plain else home["__file__"]
@@ -324,10 +324,3 @@ def _stack() -> Iterator[FrameType]:
     while frame is not None:
         yield frame
         frame = frame.f_back
-
-
-def _is_own(home: dict[str, Any]) -> bool:
-    name, file = str(home.get("__name__")), home.get("__file__")
-    if name.startswith("thinwire.") or not isinstance(file, str):
-        return False
-    return name == "__main__" or not is_installed(file)

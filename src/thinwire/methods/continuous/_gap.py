@@ -43,7 +43,7 @@ _LASTING = 2 * _LIMIT
 which it is measured."""
 
 _DOUBLING_STEPS = 8
-"""Their bits double in so many steps, which leaves the running mean the time to follow."""
+"""Their bits double or halve in so many steps, which leaves the running mean the time to follow."""
 
 _SOARING = 0.06
 """A gap that gets this far before the ranks can act has doubled in a step or two. So fast a drift
@@ -205,26 +205,32 @@ class Gap:
         if not wait.is_on and size > (_LIMIT_AGAIN if wait.length else _LIMIT):
             length = min(max(2 * wait.length, _SHORTEST_WAIT), _LONGEST_WAIT)
             wait = Wait(is_on=True, steps_left=length, length=length, rate=rate)
-        is_lasting = False
-        if waiting_bits >= AVERAGE_BITS:
-            self.thin_bits = 0.0
-        elif wait.is_on and not wait.has_soared:
-            self.thin_bits = max(self.thin_bits, waiting_bits)
-            # At first, the running mean still has the gap from before the wait.
-            is_lasting = size > _LASTING and wait.length - wait.steps_left >= _REMEMBERED_STEPS
-            if is_lasting:
-                self.thin_bits *= 2 ** (min(steps, 1.0) / _DOUBLING_STEPS)
+        self._follow_thin_wait(wait, steps, waiting_bits)
         if wait.is_on:
             # The reports of the last steps before a wait come during it.
             has_soared = bool(wait.has_soared) or (size > _SOARING and self._trend > 0)
-            has_soared |= self.thin_bits > DENSE_BITS / 2  # no signs are that full
             wait = wait._replace(has_soared=has_soared, steps_left=max(wait.steps_left - steps, 0))
-            is_due = not (wait.steps_left or is_lasting)
+            # If even the waiting rounds leave so large a gap, a try is bound to fail.
+            is_due = not (wait.steps_left or (self.thin_bits and size > _LIMIT))
             if is_due and rate <= wait.rate * (_DECAYED if has_soared else 1.0):
                 wait = Wait(length=wait.length)
                 self._gap = self._steps = 0.0
         self._state[:] = wait
         self.calm_steps = self.calm_steps + steps if self.is_calm else 0.0
+
+    def _follow_thin_wait(self, wait: Wait, steps: float, waiting_bits: float) -> None:
+        """Give the rounds more bits while the gap lasts, and fewer again once it is small."""
+        if waiting_bits >= AVERAGE_BITS:
+            self.thin_bits = 0.0
+        elif wait.is_on and not wait.has_soared:
+            bits = self.thin_bits
+            factor = 2 ** (min(steps, 1.0) / _DOUBLING_STEPS)
+            # At first, the running mean still has the gap from before the wait.
+            if self.size > _LASTING and wait.length - wait.steps_left >= _REMEMBERED_STEPS:
+                bits *= factor
+            elif self.size < _LIMIT:
+                bits /= factor
+            self.thin_bits = min(max(bits, waiting_bits), DENSE_BITS)
 
 
 def _device(x: torch.Tensor | float) -> torch.device | str:
