@@ -1,6 +1,6 @@
 """A transformer from scratch on links that are as thin as a GPU's: its loss beside DDP's.
 
-    python benchmarks/choosing/transformer.py                    an hour without the stored runs
+    python benchmarks/choosing/transformer.py                    45 minutes without the stored runs
     python benchmarks/choosing/transformer.py --tables links     only one table
 
 Each training has 1,000 steps on simulated machines, and is paired with DDP's of the same seed.
@@ -44,7 +44,8 @@ from thinwire.run.experiment import run_virtual
 from thinwire.worker import plan
 
 RESULTS = Path(__file__).resolve().parents[1] / "results/transformer.jsonl"
-SEEDS = (3, 4, 5)
+SEEDS = {"bits": (3, 4, 5), "links": (3,), "memory": (3, 4)}
+"""By table."""
 STEPS, GLOBAL_BATCH = 1000, 16
 TASKS = {"large": Sources(), "small": Sources(width=64, context=32, vocabulary=1024)}
 RATES = {("large", "AdamW"): 0.002, ("small", "AdamW"): 0.003, ("small", "RMSprop"): 0.002}
@@ -129,9 +130,11 @@ def above(run: Run, get: Get, seeds: Sequence[int]) -> list[float]:
 
 
 def cell(percents: Sequence[float]) -> str:
-    """The mean with its standard error."""
-    error = statistics.stdev(percents) / math.sqrt(len(percents)) if len(percents) > 1 else math.nan
-    return f"{statistics.fmean(percents):+z.1f} ± {error:.1f}".replace("-", "−")
+    """The mean, with its standard error if there are several seeds."""
+    mean = f"{statistics.fmean(percents):+z.1f}".replace("-", "−")
+    if len(percents) == 1:
+        return mean
+    return f"{mean} ± {statistics.stdev(percents) / math.sqrt(len(percents)):.1f}"
 
 
 def by_bits(get: Get, seeds: Sequence[int]) -> list[dict[str, str]]:
@@ -171,7 +174,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
     parser.add_argument("--tables", nargs="+", choices=TABLES, default=list(TABLES))
-    parser.add_argument("--seeds", type=int, nargs="+", default=SEEDS)
+    parser.add_argument("--seeds", type=int, nargs="+", help="in place of each table's own")
     parser.add_argument("--out", type=Path, default=RESULTS, help="keeps the runs")
     options = parser.parse_args()
     torch.set_num_threads(1)
@@ -181,7 +184,7 @@ def main() -> None:
         return rows.get(run._asdict(), functools.partial(train, run))
 
     for name in options.tables:
-        print(markdown(TABLES[name](get, options.seeds)), end="\n\n")
+        print(markdown(TABLES[name](get, options.seeds or SEEDS[name])), end="\n\n")
 
 
 if __name__ == "__main__":
