@@ -92,6 +92,7 @@ RESERVED = {
         "run/_unedited/_bypassed.py",
         "run/_unedited/_imposed.py",
         "run/_unedited/_machine.py",
+        "run/_unedited/_sharding.py",
         "run/_unedited/_workers.py",
         "run/_unedited/rank.py",
         "api/reproduce/_examples/train.py",  # a user's script, which the package only copies

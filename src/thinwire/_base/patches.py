@@ -336,6 +336,18 @@ register(
     Row("transformers.TrainingArguments", "__post_init__", "to give a compared run its own folder"),
 )
 register(
+    "For a script that shards its model by FSDP2, under `thinwire run`",
+    Row("torch.distributed.fsdp", "fully_shard", "to shard a model inside each host", "skip"),
+    Row(
+        "torch.distributed.fsdp.FSDPModule",
+        "set_gradient_divide_factor",
+        "to keep the size of a gradient that is summed on one host",
+        "skip",
+    ),
+    Row("torch.distributed.tensor.DTensor", "full_tensor", "to gather the hosts' mean", "skip"),
+    Row("torch.distributed.checkpoint", "save async_save", "to save the hosts' mean", "skip"),
+)
+register(
     "For a program that is written for one machine, under `thinwire run --hosts`",
     Row("torch.distributed", "init_process_group", _ONE_MACHINE),
     Row(_C10D, "init_process_group", _ONE_MACHINE),

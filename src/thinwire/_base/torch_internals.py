@@ -429,10 +429,22 @@ def inside_join(ddp: nn.Module) -> bool:
     return getattr(vars(ddp).get("_join_config"), "enable", False)
 
 
+def local_shard(tensor: torch.Tensor) -> torch.Tensor:
+    """What this rank holds of a DTensor; any other tensor itself. `to_local` would make a new
+    tensor in each call, and put it into the graph."""
+    return getattr(tensor, "_local_tensor", tensor)
+
+
 def own_parameters(module: nn.Module) -> Mapping[str, nn.Parameter | None]:
     """A module's own table of parameters, which shows later assignments."""
     found = getattr(module, "_parameters", None)
     return dict(module.named_parameters(recurse=False)) if found is None else found
+
+
+def stored_buffers(module: nn.Module) -> dict[str, torch.Tensor]:
+    """Those of a module's own buffers that its state dict has."""
+    left_out = getattr(module, "_non_persistent_buffers_set", ())
+    return {name: x for name, x in module.named_buffers(recurse=False) if name not in left_out}
 
 
 def may_be_compiled(module: nn.Module) -> bool:

@@ -129,6 +129,15 @@ def run(
             "start. Without it, the ranks start again once the program turns out to need that.",
         ),
     ] = False,
+    keep_sharding: Annotated[
+        bool,
+        typer.Option(
+            "--keep-sharding",
+            help="Let a script's FSDP shard its model over all hosts, as under torchrun. Without "
+            "it, each host on a slow link holds the whole model if that fits, and takes local "
+            "steps.",
+        ),
+    ] = False,
     worker: Annotated[bool, typer.Option("--worker", hidden=True)] = False,
     quiet: Annotated[
         bool,
@@ -264,7 +273,7 @@ _TASK_OPTIONS = ("what", "method", "task", "data", "processes", "seed", "set_", 
                  "interface", "device", "resume", "predict")  # fmt: skip
 
 _HOSTS_ONLY = ("send", "no_send", "listen", "address", "silence", "require_all", "pair", "no_tls")
-_FOR_ALL_RANKS = ("quiet", "split", "one_machine")
+_FOR_ALL_RANKS = ("quiet", "split", "one_machine", "keep_sharding")
 """Flags that --hosts passes on to the ranks of every host."""
 
 
@@ -324,7 +333,8 @@ def _run_program(
         os.environ["THINWIRE_INTERFACE"] = interface
     from thinwire.run._unedited.rank import run_with_method
 
-    options = {name: context.params[name] for name in ("quiet", "parts", "one_machine")}
+    names = ("quiet", "parts", "one_machine", "keep_sharding")
+    options = {name: context.params[name] for name in names}
     options["out"] = out and str(out)
     return run_with_method(program, method if has_method else None, **options)
 

@@ -17,6 +17,7 @@ from thinwire.errors import InputError
 from thinwire.loop.auto._suited import given_settings
 from thinwire.loop.base._control import Control
 from thinwire.loop.base._place import rank, size
+from thinwire.loop.base._shards import LocalShards
 from thinwire.loop.base._wrappers import (
     ddp_in,
     group_of,
@@ -226,7 +227,8 @@ class HookSettings:
         refuse_sharded(wrapped)
         ddp = ddp_in(wrapped)
         model = wrapped if ddp is None else ddp.module
-        if ddp is None and size() > 1:
+        is_sharded = isinstance(model, LocalShards)
+        if ddp is None and size() > 1 and not is_sharded:
             raise InputError(
                 f"the model is a {type(wrapped).__name__} without DistributedDataParallel, but "
                 f"this is rank {rank()} of {size()}: {why_unwrapped(wrapped)}"
@@ -256,6 +258,8 @@ class HookSettings:
         hook = LoopHook(self.method, model, ddp, self.options)
         if ddp is not None:
             hook.given, hook.by_default = self.given, self.by_default
+        elif is_sharded:
+            hook.given = self.given
         hook.open()
         return hook, compare
 

@@ -8,6 +8,7 @@ from thinwire.loop._left_out import LeftOut
 from thinwire.loop.base._control import Control
 from thinwire.loop.base._generators import Generators
 from thinwire.loop.base._optimizer import optimized
+from thinwire.loop.base._shards import LocalShards
 from thinwire.loop.base._wrappers import (
     alive,
     ddp_in,
@@ -71,8 +72,16 @@ from thinwire.loop.hooks._fallback import (
     check_wrapper,
     keep_exact,
 )
-from thinwire.loop.hooks._group import end_with_one_model, equalize_by_group, group_rank, share
+from thinwire.loop.hooks._group import (
+    end_with_one_model,
+    equalize_among,
+    equalize_by_group,
+    group_rank,
+    share,
+    time_group,
+)
 from thinwire.loop.hooks._muted import LoopHook
+from thinwire.loop.hooks._sharded import reshard
 from thinwire.loop.hooks._waits import REMEDIES, between_rounds
 from thinwire.loop.observer._calls import Collective, Forward, may_train
 from thinwire.loop.observer._listeners import Listener
@@ -113,6 +122,7 @@ __all__ = [
     "Journal",
     "LeftOut",
     "Listener",
+    "LocalShards",
     "Loop",
     "LoopHook",
     "Obstacle",
@@ -147,6 +157,7 @@ __all__ = [
     "ddp_in",
     "end_loops",
     "end_with_one_model",
+    "equalize_among",
     "equalize_by_group",
     "gather_parts",
     "group_rank",
@@ -175,6 +186,7 @@ __all__ = [
     "readable_files",
     "refresh_scaled_steps",
     "release_frozen",
+    "reshard",
     "route_kept_steps",
     "route_steps",
     "running",
@@ -189,6 +201,7 @@ __all__ = [
     "tell_epoch",
     "tell_of_equal_steps",
     "tell_schedule",
+    "time_group",
     "unless_stale",
     "unwrapped",
     "warn_of_unequal",

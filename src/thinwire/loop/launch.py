@@ -84,6 +84,7 @@ class Launch:
         default: the method where the script names neither a method nor a setting.
         record: the run folder. With one, every host prints its progress.
         quiet: whether this host leaves out those lines.
+        is_silent: whether this rank leaves the method's lines to another one of its host.
         on_end: called on the first rank of each host when such a training has ended.
         same_samples: says whether the ranks together train on as many samples as one host would,
             or None if that is unknown.
@@ -101,6 +102,7 @@ class Launch:
     default: str | None = None
     record: str | None = None
     quiet: bool = False
+    is_silent: bool = False
     on_end: Callable[[Ending], None] = lambda ending: None
     same_samples: Callable[[], bool | None] = lambda: None
     parts: Parts | None = None

@@ -21,6 +21,7 @@ from thinwire.loop.auto._merges import MergeCheck
 from thinwire.loop.auto._suited import SuitedSettings, facts_of, given_settings
 from thinwire.loop.base._control import connect_ranks
 from thinwire.loop.base._place import size
+from thinwire.loop.base._shards import LocalShards
 from thinwire.loop.core._catching_up import allow_skipping
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._refuse import (
@@ -271,7 +272,16 @@ def _begin(
         expected["given settings"] = ", ".join(sorted(given))
     if wanted.record is not None:
         expected["record"] = "yes"  # all ranks report at the end, or none
-    options = {"deadline": deadline, "warn_after": warn_after, "interface": interface}
+    options: dict[str, Any] = {
+        "deadline": deadline,
+        "warn_after": warn_after,
+        "interface": interface,
+    }
+    if isinstance(model, LocalShards) and model.num_shards > 1:
+        options["ranks"] = model.replicas
+        # All ranks meet, and these differ by the shard. `Loop.begin` compares the replicas' shapes.
+        del expected["parameters"]
+        expected.pop("record", None)
     comm = connect_ranks(chosen, flat.params_P.numel(), expected, options)
     loop = Loop(chosen, model, optimizer, flat, comm, seed, rules)
     loop.samples = samples

@@ -167,6 +167,7 @@ class Transport:
         self._soon = Soon()
         self._local = {rank: Outbox(self._emit_local, self.loop, self._soon) for rank in here}
         self._names = meeting.names
+        self.ranks_in_run = meeting.ranks_in_run
         self.set_hosts([meeting.hosts.get(rank, "") for rank in range(self.size)])
         self.channels = {peer: self._open(peer, sock) for peer, sock in meeting.sockets.items()}
         self.away = {
@@ -207,7 +208,9 @@ class Transport:
         """How messages call an endpoint."""
         if endpoint == ANY:
             return "anyone"
-        return f"rank {endpoint}" if endpoint < self.size else f"server {endpoint - self.size}"
+        if endpoint >= self.size:
+            return f"server {endpoint - self.size}"
+        return f"rank {self.ranks_in_run.get(endpoint, endpoint)}"
 
     def full_name(self, endpoint: int) -> str:
         """Its name with process and host."""
@@ -685,7 +688,8 @@ class Heartbeat:
             if absent >= STALL:
                 line = state.position.line if state.position else ""
                 seconds = min(absent, self._clock.waiting)
-                stalls.append(Stall(process, seconds, line, not is_blocked))
+                rank = self._transport.ranks_in_run.get(process, process)
+                stalls.append(Stall(rank, seconds, line, not is_blocked))
         for report in on_stall if stalls else ():
             report(stalls)
 

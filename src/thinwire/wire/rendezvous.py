@@ -13,7 +13,7 @@ import os
 import socket
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeVar
@@ -77,6 +77,7 @@ class Meeting:
         hosts: by rank, equal for processes that share loopback.
         store: the run's key-value store under a prefix of this meeting; None when alone.
         late_join: where processes may come late. One that has is connected to rank 0 only.
+        ranks_in_run: by rank, for messages, where only some ranks of the run take part.
     """
 
     rank: int = 0
@@ -87,6 +88,27 @@ class Meeting:
     hosts: dict[int, str] = field(default_factory=dict)
     store: Store | None = None
     late_join: LateJoin | None = None
+    ranks_in_run: dict[int, int] = field(default_factory=dict)
+
+    def among(self, ranks: Sequence[int]) -> Meeting:
+        """The meeting of these ranks alone. It closes the connections to the others."""
+
+        def renumbered(table: dict[int, T]) -> dict[int, T]:
+            return {new: table[old] for new, old in enumerate(ranks) if old in table}
+
+        for other, connection in [*self.sockets.items(), *self.lines.items()]:
+            if other not in ranks:
+                connection.close()
+        return Meeting(
+            rank=ranks.index(self.rank),
+            size=len(ranks),
+            sockets=renumbered(self.sockets),
+            lines=renumbered(self.lines),
+            names=renumbered(self.names),
+            hosts=renumbered(self.hosts),
+            store=self.store and PrefixStore(f"among/{ranks[0]}", self.store),
+            ranks_in_run=dict(enumerate(ranks)),
+        )
 
 
 @meets_all_ranks

@@ -69,6 +69,7 @@ def connect(
     watch: Callable[[list[int], int], None] | None = None,
     capacity: int = 0,
     may_lose: bool = False,
+    ranks: Sequence[int] = (),
 ) -> SocketComm:
     """Join the run that the environment describes; alone (size 1) without one.
 
@@ -92,6 +93,8 @@ def connect(
         capacity: if not 0, the run has so many ranks and begins with those that were started. A
             process may take a free rank later, see `Entrance`. For elastic losses, without servers.
         may_lose: whether the program can go on without a joiner, where `run --hosts` allows that.
+        ranks: if given, all processes meet, and this one keeps its connections only to these. It
+            must be among them, and each of them must give the same. They are numbered from 0.
 
     Raises:
         RendezvousError: the ranks cannot find or accept each other.
@@ -111,7 +114,7 @@ def connect(
         keep_freed_memory()
     deadline = outlasting_silence(deadline)
     common = {"losses": losses, "number of servers": str(num_servers)}
-    may_lose = may_lose and lost_hosts_are_allowed()
+    may_lose = may_lose and not ranks and lost_hosts_are_allowed()
     meeting = meet(
         {**common, **(expected or {})},
         interface=interface,
@@ -120,6 +123,8 @@ def connect(
         watch=watch,
         allow_late=capacity > 0,
     )
+    if ranks:
+        meeting = meeting.among(ranks)
     meeting.size = capacity or meeting.size
     transport = Transport(meeting, num_servers, losses, max_queued, deadline, may_lose)
     run = Run(transport, deadline, warn_after, faults, spend, meeting.store)

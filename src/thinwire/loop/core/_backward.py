@@ -29,9 +29,13 @@ class BackwardWatch:
 
     Args:
         flat: has those parameters.
+
+    Attributes:
+        loss_scale: makes a pass's loss the one whose gradient the parameters get.
     """
 
     def __init__(self, flat: Flat):
+        self.loss_scale = 1.0
         self._flat = flat
         self._loss: torch.Tensor | None = None
         self._norm: torch.Tensor | None = None
@@ -114,6 +118,8 @@ class BackwardWatch:
         rate = sum((x for x in rates if x is not None), 0.0)
         if loss is None:
             return Backward(rate=rate)
+        if self.loss_scale != 1:
+            loss = loss * self.loss_scale
         if before is None or not needs_shrinkage or (now := self._sample_norm()) is None:
             return Backward(loss, rate)
         return Backward(loss, rate, (before / now).nan_to_num(1.0, math.inf))

@@ -144,7 +144,7 @@ def wake_waiting() -> None:
 
 
 def _on_collective(make_call: Callable[[Collective], Any], call: Collective) -> Any:
-    if not (call.blocks and call.spans(_members[0].loop.comm.size)):
+    if not (call.blocks and call.spans(_members[0].loop.num_ranks)):
         return make_call(call)
     with contextlib.ExitStack() as stack:
         for member in _members:

@@ -51,6 +51,7 @@ from thinwire.loop.base._equalize import (
     start_rounding,
 )
 from thinwire.loop.base._settings import adopt, settings_of
+from thinwire.loop.base._shards import LocalShards
 from thinwire.loop.base._wrappers import how_to_begin_again
 from thinwire.loop.core._body import LoopBody, ServedBody
 from thinwire.loop.core._captured import guard_passes, guard_updates, refuse_captured_step
@@ -163,6 +164,7 @@ class Loop:
         servers: the byte meters of the parameter servers that run in this process.
         global_step: counts the steps, also where they go by speed.
         passes: training forward passes so far, where they are watched.
+        num_ranks: of the script. They are more than `comm` has where a host shards the model.
         length: knows the steps of the whole training, as far as they can be known.
         samples: the size of this rank's data set, if the script has given it.
         division: says how the ranks divide the work. The loops of one model have the same.
@@ -200,7 +202,8 @@ class Loop:
         self.cautions = Cautions(method, comm.rank, comm.size)
         self.journal: Journal | None = None
         self.servers: list[Meter] = []
-        self.length = TrainingLength(optimizer, comm.size, lambda: self.steps)
+        self.num_ranks = comm.size * (model.num_shards if isinstance(model, LocalShards) else 1)
+        self.length = TrainingLength(optimizer, self.num_ranks, lambda: self.steps)
         self.passes = 0
         self.samples: int | None = None
         self.division = Division()

@@ -16,6 +16,7 @@ from thinwire._base.torch_internals import in_ddp_forward, own_parameters
 from thinwire.errors import InputError
 from thinwire.loop.base._optimizer import optimized
 from thinwire.loop.base._settings import note_settings
+from thinwire.loop.base._shards import plain_parameter
 from thinwire.loop.base._wrappers import advice, remedy
 from thinwire.methods import GradientCoding, Method
 from thinwire.methods.serving import Served
@@ -92,7 +93,7 @@ def check(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
 def _check_groups(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     own = {id(p) for p in model.parameters()}
     for index, group in enumerate(optimizer.param_groups):
-        for param in group["params"]:
+        for param in map(plain_parameter, group["params"]):
             if id(param) not in own and param.requires_grad:
                 raise Unsuited(
                     f"parameter group {index} of the optimizer holds a tensor of shape "

@@ -34,6 +34,11 @@ from thinwire.units import format_size
 _SHORT = 128
 """Bytes of a pickled value that is shared by one collective, such as a digest."""
 
+_FIRST_PROBE = 64 << 10
+_LARGEST_PROBE = 16 << 20
+_PROBE_SECONDS = 0.1
+"""A probe of the link grows until it takes so long."""
+
 
 def group_rank() -> int:
     """This process's rank in the default group; 0 without one."""
@@ -65,6 +70,26 @@ def share(value: Any) -> list[Any]:
     return values
 
 
+def time_group() -> float:
+    """The bytes a second of an all-reduce by the default group, alike on all ranks. It may have
+    another network than thinwire's own wire. All ranks call. Blocks."""
+
+    def probe(nbytes: int) -> float:
+        # Random, because a tunnel may compress zeros.
+        x = _for_group(torch.rand(nbytes // 4, device="cpu", generator=torch.Generator()))
+        began = time.monotonic()
+        dist.all_reduce(x)
+        x[0].item()  # NCCL has only queued it
+        return max(share(time.monotonic() - began))
+
+    latency = min(probe(4), probe(4))
+    nbytes = _FIRST_PROBE
+    while (seconds := probe(nbytes)) < latency + _PROBE_SECONDS and nbytes < _LARGEST_PROBE:
+        nbytes *= 4
+    seconds = min(seconds, probe(nbytes))  # one stall must not count
+    return nbytes / max(seconds - latency, seconds / 2)
+
+
 def _joined() -> bool:
     return dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
 
@@ -76,10 +101,10 @@ def _for_group(x: torch.Tensor) -> torch.Tensor:
     return x.to("cpu" if on_host else torch.accelerator.current_accelerator())
 
 
-def _broadcast(piece: torch.Tensor, root: int) -> torch.Tensor:
+def _broadcast(piece: torch.Tensor, root: int, group: Any = None) -> torch.Tensor:
     """The root's bytes, in main memory; the others give a tensor of that size."""
     piece = _for_group(piece)
-    dist.broadcast(piece, root)
+    dist.broadcast(piece, root, group)
     return piece.cpu()
 
 
@@ -92,6 +117,19 @@ def equalize_by_group(tensors: Mapping[str, torch.Tensor], device: torch.device)
     have made its current one. All ranks call. Blocks."""
     with torch.cuda.device(device) if device.type == "cuda" else contextlib.nullcontext():
         equalize(_channel(), tensors)
+
+
+def equalize_among(group: Any, tensors: Mapping[str, torch.Tensor]) -> None:
+    """Give the ranks of a smaller group its first one's tensors. All of them call. Blocks."""
+    first = dist.get_global_rank(group, 0)
+
+    def gather(value: Any, _: str) -> list[Any]:
+        values = [None] * group.size()
+        dist.all_gather_object(values, value, group)
+        return values
+
+    channel = Channel(group.rank(), gather, lambda x, _: x.copy_(_broadcast(x, first, group)))
+    equalize(channel, tensors)
 
 
 def end_with_one_model(model: nn.Module) -> None:

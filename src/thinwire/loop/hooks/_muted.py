@@ -12,7 +12,9 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from thinwire._base.torch_internals import tree_map_only
+from thinwire.loop.base._shards import LocalShards
 from thinwire.loop.base._wrappers import mute, ranks_of, refresh_scaled_steps
+from thinwire.loop.core._division import Obstacle
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._refuse import SavedOnBuckets
 from thinwire.loop.core._steps import GradientRules
@@ -21,6 +23,7 @@ from thinwire.loop.hooks._beside import before_meeting, train_beside_others
 from thinwire.loop.hooks._buckets import by_buckets
 from thinwire.loop.hooks._buffers import CommonBuffers, broadcasts_buffers
 from thinwire.loop.hooks._reducer import free_buckets
+from thinwire.loop.hooks._sharded import ShardedGradients, show_mean_to_files
 from thinwire.loop.hooks._waits import Waits
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._model_hooks import as_one_model
@@ -39,7 +42,7 @@ class LoopHook(AbstractHook):
     Args:
         method: the method.
         model: the module inside the wrappers.
-        ddp: its wrapper; None in a world of one.
+        ddp: its wrapper; None in a world of one, and for `LocalShards`.
         options: further arguments of `distribute`.
 
     Attributes:
@@ -57,7 +60,8 @@ class LoopHook(AbstractHook):
         ddp: DistributedDataParallel | None,
         options: Mapping[str, Any],
     ):
-        super().__init__(Alone() if ddp is None else method, model, ddp, options)
+        self._is_alone = ddp is None and not isinstance(model, LocalShards)
+        super().__init__(Alone() if self._is_alone else method, model, ddp, options)
         self._options.setdefault("progress", False)
         self.sharing: Sharing | None = None
         self.waits: Waits | None = None
@@ -111,12 +115,16 @@ class LoopHook(AbstractHook):
             loop.inside_ddp = True
             refresh_scaled_steps(loop.optimizer)
             self.undo.callback(refresh_scaled_steps, loop.optimizer)
-        if self._ddp is not None:
+        if not self._is_alone:
             self.sharing = Sharing(self.model, self.loops, self.undo)
             self.undo.callback(watch_files(self.sharing))
             is_further = any(isinstance(hook, LoopHook) and hook.waits for hook in open_hooks)
             self.waits = Waits(self.loops, self.sharing, self.leave, self.undo, is_further)
             train_beside_others(self.sharing, self.loops, self.undo)
+            if isinstance(self.model, LocalShards):
+                self.division.keep_steps_equal(Obstacle("it shards its model"))
+                ShardedGradients(self.model, self.loops, self.undo)
+                show_mean_to_files(self.model, self.sharing, self.undo)
         if broadcasting := [ddp for ddp in self.wrappers if broadcasts_buffers(ddp)]:
             on_forward = CommonBuffers(broadcasting, self.loops).on_forward
             for ddp in broadcasting:
@@ -182,7 +190,8 @@ class LoopHook(AbstractHook):
 
     @property
     def stateful(self) -> bool:
-        """See `AbstractHook`."""
+        """See `AbstractHook`. A sharded model's files don't depend on the ranks, and neither
+        may a state in them. So its method begins anew from the mean."""
         return self._ddp is not None and bool(self.loops) and not self._method.exact
 
     def _state(self, copy: bool) -> Any:

@@ -21,6 +21,7 @@ from thinwire.loop.base._control import Control
 from thinwire.loop.base._equalize import equalize
 from thinwire.loop.base._optimizer import optimized, state_tensors
 from thinwire.loop.base._settings import adopt, settings_of
+from thinwire.loop.base._shards import LocalShards, plain_parameter
 from thinwire.loop.base._wrappers import alive, ddp_in, optimizers_of, release_frozen
 from thinwire.loop.core._refuse import Unsuited
 from thinwire.loop.hooks._base import AbstractHook, hook_of
@@ -134,6 +135,9 @@ class ScriptOptimizers:
                 self._watch(ddp)
             hook.begin(optimizers, wrappers)
             carry_state(hook, self._wrapped, optimizers)
+            if isinstance(hook.model, LocalShards):
+                # A script may have loaded the state on rank 0, and scattered it over that host.
+                self._equalize_optimizers()
         for ddp in wrappers[len(known) :]:
             current_launch().on_start(ddp)
 
@@ -161,6 +165,8 @@ class ScriptOptimizers:
         check_optimizers(model, self._optimizers)
 
     def _fall_back(self, problem: Unsuited, wrappers: Sequence[DistributedDataParallel]) -> None:
+        if isinstance(self._hook.model, LocalShards):  # nothing else would join the hosts
+            raise problem
         hook, trained = self._hook, any(loop.steps for loop in self._hook.loops)
         models = {ddp.module: ddp for ddp in wrappers} or {hook.model: None}
         settings = [(loop.optimizer, settings_of(loop.optimizer)) for loop in hook.loops]
@@ -191,7 +197,8 @@ class ScriptOptimizers:
     def _on_group(self, plain: Callable[..., None], optimizer: Optimizer, group: Any) -> None:
         plain(optimizer, group)  # an optimizer's constructor calls it, too
         own = {id(param) for param in self._hook.model.parameters()}
-        new = not self._given and any(id(p) in own for p in optimizer.param_groups[-1]["params"])
+        added = map(plain_parameter, optimizer.param_groups[-1]["params"])
+        new = not self._given and any(id(param) in own for param in added)
         if self._optimizers and optimizer not in self._changed:
             self._changed += [optimizer] if new or optimizer in self._optimizers else []
 

@@ -26,6 +26,7 @@ from thinwire.loop.base._optimizer import script_hooks
 from thinwire.loop.core._catching_up import can_be_woken
 from thinwire.loop.core._loop import Loop
 from thinwire.loop.core._states import State
+from thinwire.loop.launch import current_launch
 from thinwire.loop.observer._calls import Collective
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
@@ -100,7 +101,7 @@ class Waits:
         self._seconds, self._steps, self._steps_with = 0.0, 0, 0
         self._began: float | None = None
         self._this_step: list[tuple[tuple[str, str, str], float]] = []
-        self._reported = bool(loop.comm.rank) or is_further
+        self._reported = bool(loop.comm.rank) or is_further or current_launch().is_silent
         for each in loops:
             each.body.on_discarded = partial(_call_hooks, each.optimizer)
         loop.events.after_step.listen(Listener.WAITS, self._after_step)
@@ -115,13 +116,13 @@ class Waits:
     def _on_end(self, make_call: Callable[[Collective], Any], call: Collective) -> Any:
         error = sys.exception()  # whether any but SystemExit is handled, the script's end tells
         is_world = all(group in (None, dist.group.WORLD) for group in call.arguments)
-        is_ours = is_world and call.spans(self._loop.comm.size)
+        is_ours = is_world and call.spans(self._loop.num_ranks)
         if is_ours and (error is None or isinstance(error, SystemExit)):
             self._close(error if error and error.code else None)
         return make_call(call)
 
     def _on_collective(self, make_call: Callable[[Collective], Any], call: Collective) -> Any:
-        if not call.spans(self._loop.comm.size):
+        if not call.spans(self._loop.num_ranks):
             return make_call(call)
         self.entered += 1
         for loop in self._loops:

@@ -18,13 +18,14 @@ class Listener(Enum):
     LAUNCHER = "run/rank.py"  # refuses a script that trains where no method can act
     OWN_EXCHANGE = "run/_updates.py"  # finds one that sums its gradients by itself instead
     BYPASSED = "run/_bypassed.py"  # tells of its passes, if it never calls its DDP wrapper
-    HOOKING = "run/_imposed.py"  # gives each DDP model the method, and logs the loss
+    HOOKING = "run/_imposed.py"  # gives each DDP or sharded model the method, and logs the loss
     GOING_ON = "run/_going_on.py"  # lets the run go on without a lost joiner
     RESCUE = "run/_rescue.py"  # saves the weights if it can't
     STOPPING = "run/_stopping.py"  # saves them when the run is stopped, unless the script does
     ONE_DISK = "run/_one_folder.py"  # lets each rank read what the others have written
     SERVED = "run/serve/pacing.py"  # trains for a server
     OPTIMIZERS = "hooks/_script.py"  # follows the script's optimizers, and resumes their state
+    SHARDS = "hooks/_sharded.py"  # passes gradients between FSDP's DTensors and the method
     MUTING = "base/_wrappers.py"  # turns DDP's own exchange off
     BUFFERS = "hooks/_buffers.py"  # gives all ranks rank 0's buffers in DDP's place
     BUCKETS = "hooks/_buckets.py"  # runs a method on DDP's buckets instead
@@ -70,6 +71,8 @@ WRAPPER = (
 )
 FORWARD = (
     Listener.BYPASSED,  # tells of the call of the wrapper, which would have come before
+    Listener.HOOKING,  # begins the method for a sharded model, which has no wrapper
+    Listener.SHARDS,  # the others look at the shards and their gradients
     Listener.START,  # ranks with other data are told so before anything waits for them
     Listener.OWN_WEIGHTS,
     Listener.OPTIMIZERS,  # may begin or end the method, and with it most of the following
@@ -97,8 +100,10 @@ BACKWARD = (
     Listener.BYPASSED,
     Listener.UNEQUAL,
     Listener.LAUNCHER,
+    Listener.HOOKING,
     Listener.METHOD,
     Listener.RESCUE,
+    Listener.SHARDS,  # the others look at the gradients when the pass has ended
 )
 LOSS = (
     Listener.UNEQUAL,
@@ -109,10 +114,12 @@ LOSS = (
     Listener.HOOKING,
     Listener.GOING_ON,
 )
-GRADIENTS = (Listener.GRADIENTS,)  # clipping, unscaling, and a GradScaler's step
+CLIPPING = (Listener.SHARDS, Listener.GRADIENTS)
+GRADIENTS = (Listener.GRADIENTS,)  # unscaling, and a GradScaler's step
 # A method's step lies between BEFORE_STEP and AFTER_STEP; see `_steps.py`. `auto` may change the
 # method after the listeners of either, so those of AFTER_STEP see the method that took the step.
 BEFORE_STEP = (
+    Listener.SHARDS,
     Listener.CATCHING_UP,  # answers the ranks that wait for this one, before it waits for them
     Listener.SETTINGS,  # may restart the method
     Listener.ONE_MODEL,  # takes the mean away, and offers the weights that another rank waits for
@@ -122,9 +129,21 @@ BEFORE_STEP = (
 )
 # These two come from torch's own step, of any optimizer, which a method may take or leave out.
 # RECORD times that step, and so is next to it.
-BEFORE_UPDATE = (Listener.LAUNCHER, Listener.HOOKING, Listener.SERVED, Listener.RECORD)
+BEFORE_UPDATE = (
+    Listener.LAUNCHER,
+    Listener.HOOKING,
+    Listener.SHARDS,
+    Listener.SERVED,
+    Listener.RECORD,
+)
 # A method that begins after a step comes last, so that it doesn't count that step.
-AFTER_UPDATE = (Listener.RECORD, Listener.POSITION, Listener.UNEQUAL, Listener.HOOKING)
+AFTER_UPDATE = (
+    Listener.RECORD,
+    Listener.SHARDS,
+    Listener.POSITION,
+    Listener.UNEQUAL,
+    Listener.HOOKING,
+)
 AFTER_STEP = (
     # These only take note of the step.
     Listener.CATCHING_UP,
@@ -138,7 +157,7 @@ AFTER_STEP = (
     Listener.ON_DEMAND,  # may wait for a slower rank, which is no part of that time
 )
 SCALER_UPDATED = (Listener.GRADIENTS, Listener.POSITION)  # the former completes a skipped step
-BEFORE_ZERO_GRAD = (Listener.ONE_MODEL,)
+BEFORE_ZERO_GRAD = (Listener.ONE_MODEL, Listener.SHARDS)
 
 # The other events.
 

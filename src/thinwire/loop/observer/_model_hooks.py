@@ -44,13 +44,35 @@ class ModelGroup(nn.ModuleList):
         """The members keep their own modes."""
 
 
+class StandIn(nn.Module):
+    """Has the weights that a method trains for another model. The script calls only that original,
+    so the hooks of this file go there."""
+
+    original: nn.Module
+
+    def __init__(self, original: nn.Module):
+        vars(self)["original"] = original  # no submodule, whose parameters would count
+        super().__init__()
+
+    @property
+    def training(self) -> bool:  # pyright: ignore[reportIncompatibleVariableOverride]
+        """Whether the original is in training mode."""
+        return self.original.training
+
+    @training.setter
+    def training(self, mode: bool) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
+        """The original keeps its own mode."""
+
+
 def as_one_model(models: Sequence[nn.Module]) -> nn.Module:
     """Return the only model, or a group of several."""
     return models[0] if len(models) == 1 else ModelGroup(models)
 
 
 def members(model: nn.Module) -> list[nn.Module]:
-    """Return the models of a group, or else the model itself."""
+    """Return the models that a script calls: those of a group, a stand-in's, or this one."""
+    if isinstance(model, StandIn):
+        return [model.original]
     return list(model) if isinstance(model, ModelGroup) else [model]
 
 

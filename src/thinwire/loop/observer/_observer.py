@@ -136,7 +136,7 @@ class Observer:
         self.gradient = _around_pass("torch.autograd.grad")
         self.loss = Event[Callable[[torch.Tensor], object]](order.LOSS, self._watch_losses)
         self.clipping = Event[Callable[[list[torch.Tensor]], list[torch.Tensor]]](
-            order.GRADIENTS, lambda _: wrap(CLIP, self._on_clipping)
+            order.CLIPPING, lambda _: wrap(CLIP, self._on_clipping)
         )
         self.unscaling = _around(order.GRADIENTS, UNSCALE)
         self.scaler_stepped = Event[Callable[[torch.optim.Optimizer], object]](
@@ -179,6 +179,10 @@ class Observer:
     ) -> Undo:
         """Call after each forward pass, with its output if it has one. Returns how to stop."""
         return _listen_to(model, _AfterForward, listener, function)
+
+    def tell_again(self, forward: Forward) -> None:
+        """Tell of the pass that is beginning once more, for those who have only just listened."""
+        _hook_of(forward.module, _BeforeForward).event.tell(forward)
 
     def tell_of_call(self, modules: Sequence[nn.Module], args: Any, kwargs: Any) -> None:
         """Tell of a call that the script leaves out: of a DDP module, and of those inside it that

@@ -140,6 +140,8 @@ def asked(
     if not isinstance(every, int) or every < 1:
         raise InputError(f"log_every = {every!r}: a whole number of steps, at least 1, is needed")
     launch = current_launch()
+    if launch.is_silent:
+        return Asked(record=None, tensorboard=None, progress=False, every=every)
     folder = record or launch.record or os.environ.get(RECORD)
     return Asked(
         record=Path(folder) if folder else None,
@@ -530,7 +532,7 @@ def say(text: str, comm: Comm, journal: Journal | None, brief: Sequence[str] | N
     if brief is not None and current_launch().record is not None and not is_verbose():
         log.said(text)
         lines = brief
-    if comm.rank == 0 and not isinstance(comm, RemoteComm):
+    if comm.rank == 0 and not (isinstance(comm, RemoteComm) or current_launch().is_silent):
         for line in lines:
             tell(line)  # the virtual cluster prints the record's notes itself
     if journal is not None:

@@ -46,6 +46,7 @@ from thinwire._base.patching import substitute, this_thread
 from thinwire._base.torch_internals import version
 from thinwire.errors import PeerDiedError, WorkerFailedError
 from thinwire.loop.base._equalize import equalize
+from thinwire.loop.base._optimizer import state_of
 from thinwire.loop.base._wrappers import asked_by_thinwire
 from thinwire.loop.core._catching_up import caught_up, wake_waiting, when_woken
 from thinwire.loop.core._loop import Loop
@@ -666,8 +667,8 @@ class Sharing:
         state = {
             f"{key} of {name}": x
             for name, param in self.model.module.named_parameters()
-            for key, x in optimizer.state.get(param, {}).items()
-            if isinstance(x, torch.Tensor) and x.shape == param.shape
+            for key, x in state_of(optimizer, param).items()
+            if x.shape == param.shape
         }
         for name, values in find_mean(self.loop.control, Weights(state, {})).params.items():
             state[name].copy_(values)

@@ -15,6 +15,8 @@ class Level(enum.Enum):
     """The same, and rank 0 alone runs it until it starts its workers; see `_workers.py`."""
     EQUAL_BATCHES = "equal batches"
     """The ranks' batches stay equal, whatever `--parts` says."""
+    OWN_SHARDING = "own sharding"
+    """The script's FSDP shards its model over all hosts; see `_sharding.py`."""
     NO_METHOD = "no method"
     """The script trains as under torchrun. The backend, the files and the seeds stay."""
     CAPTURED_STEP = "captured step"
@@ -41,6 +43,11 @@ class Fallback:
             return (
                 "unequal batches have failed, so the script starts again with equal ones: "
                 f"{self.reason}. To begin with those, pass --parts equal"
+            )
+        if self.level is Level.OWN_SHARDING:
+            return (
+                "the script starts again, and shards its model over all hosts: "
+                f"{self.reason.rstrip('. ')}. To begin so, pass --keep-sharding"
             )
         if self.level is Level.NO_METHOD:
             return (

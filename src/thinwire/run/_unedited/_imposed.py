@@ -58,6 +58,10 @@ from thinwire.methods.serving import Served
 from thinwire.run._unedited._frameworks import LIGHTNINGS, when_trainer_imported
 from thinwire.run.settings import MethodSpec
 
+SHARDED_METHODS = ("auto", "continuous")
+"""Those that train a sharded model. Most others exchange DDP's buckets, send during the backward
+pass, or copy the optimizer."""
+
 _has_imposed = threading.Event()
 
 
@@ -111,12 +115,26 @@ def has_imposed() -> bool:
     return _has_imposed.is_set()
 
 
-def leave_to_script(habit: str) -> None:
-    """Under `auto`, let a script with an exchange of its own train as under torchrun."""
+def begin_hook(model: nn.Module) -> AbstractHook:
+    """Give the method to a DDP model or to `LocalShards`, and log its loss. Blocks."""
+    advise_flags(True)
+    _has_imposed.set()
+    hook = ddp_hook(model)
+    _step_loss()
+    return hook
+
+
+def leave_to_script(habit: str, cost: str = "") -> None:
+    """Under `auto`, let a script with an exchange of its own train as under torchrun.
+
+    Args:
+        habit: what the script does.
+        cost: a sentence on what that costs, if it is known.
+    """
     if rank() == 0:
         tell(
             f"the script {habit}, so it trains as under torchrun. thinwire can't send less, give "
-            "faster ranks more work, or keep the weights if a host is lost"
+            "faster ranks more work, or keep the weights if a host is lost" + (cost and f". {cost}")
         )
     current_launch().on_start(nn.Module())  # nothing says which module the script trains
 
@@ -145,11 +163,11 @@ def _add_to_transformers(internals: Any) -> None:
 
 
 def _has_no_replicas(trainer: Any) -> bool:
-    """Whether its model is split, or is sharded while the user has named no method."""
+    """Whether its model is split, or is sharded and so left to `_sharding.py` or to the script."""
     if "_split_trainer" in vars(trainer):
         return True
     launch = current_launch()
-    if (launch.method or launch.default) != "auto":
+    if (launch.method or launch.default) not in SHARDED_METHODS:
         return False
     strategies = {kind.__name__ for kind in type(getattr(trainer, "strategy", None)).__mro__}
     return (
@@ -223,13 +241,11 @@ class _Hooking:
         self._loaders = loaders
         # By hook: the loops of the stage that the loaders follow; None before the first.
         self._stages: MutableMapping[AbstractHook, object] = weakref.WeakKeyDictionary()
-        self._loss: _StepLoss | None = None
         # The wrappers that have had a pass inside torch's step; None outside of such a step.
         self._in_step: list[DistributedDataParallel] | None = None
         observer.before_update.listen(Listener.HOOKING, self._on_step)
         observer.after_update.listen(Listener.HOOKING, self._after_step)
         observer.before_wrapper.listen(Listener.HOOKING, self._before_forward)
-        observer.after_wrapper.listen(Listener.HOOKING, self._after_forward)
         if loaders is not None:
             observer.after_wrapper.listen(Listener.ON_DEMAND, self._follow_loaders)
 
@@ -272,9 +288,7 @@ class _Hooking:
         except Unsuited as problem:
             self._leave_to_ddp(ddp, problem)
             return
-        _has_imposed.set()
-        self._stages[ddp_hook(ddp)] = None
-        self._loss = self._loss or _StepLoss()
+        self._stages[begin_hook(ddp)] = None
 
     def _wait_for_optimizer(self, ddp: DistributedDataParallel) -> None:
         """The search for an optimizer is too slow to be repeated at each pass."""
@@ -299,10 +313,6 @@ class _Hooking:
                 if any(id(param) in held for param in ddp.parameters()):
                     self._without_optimizer.remove(ddp)
 
-    def _after_forward(self, *_: Any) -> None:
-        if self._loss is not None:
-            self._loss.after_forward()
-
     def _follow_loaders(self, forward: Forward, _: Any) -> None:
         hook = hook_of(forward.module.module)
         if self._loaders and hook and self._stages.get(hook, hook.loops) is not hook.loops:
@@ -321,10 +331,11 @@ class _StepLoss:
     def __init__(self) -> None:
         self._sum: torch.Tensor | None = None
         self._steps: list[int] = []
+        observer.after_wrapper.listen(Listener.HOOKING, self._after_forward)
         observer.loss.listen(Listener.HOOKING, self._add)
         observer.before_update.listen(Listener.HOOKING, self._on_step)
 
-    def after_forward(self) -> None:
+    def _after_forward(self, *_: Any) -> None:
         """Forget a step on DDP's buckets that the script has skipped."""
         params = (param for hook in open_hooks for param in hook.model.parameters())
         if self._sum is not None and not running and all(x.grad is None for x in params):
@@ -349,6 +360,10 @@ class _StepLoss:
         if self._sum is not None and open_hooks and not running:
             log(loss=self._sum)
             self._sum = None
+
+
+_step_loss = functools.cache(_StepLoss)
+"""The one of this process, which begins to listen at the first call."""
 
 
 def _watch_accelerators(module: Any) -> None:

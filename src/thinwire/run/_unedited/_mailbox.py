@@ -13,7 +13,8 @@ A stop (`_stopping.py`). The launcher names the signal in `stop`, waits for each
 sends the signal. If the script then saves no weights, rank 0 rescues them.
 
 A restart (`restart.py`). A rank names its level in `restart`, and then writes `error`. While
-`trial` exists, unequal batches are being tried, and any failure asks for equal ones. The launchers
+`trial` exists, unequal batches are being tried, and any failure asks for equal ones. While
+`whole_model` exists, any failure asks for the script's own sharding (`_sharding.py`). The launchers
 kill all ranks, and cut the run's record back to the size that rank 0 has noted in `record`. They
 move aside what each rank has listed in `created` (`_created.py`), put back what is listed in
 `originals`, and start new ranks with a new mailbox. `no_restart` forbids that.
@@ -153,6 +154,7 @@ class Mailbox:
         self.alone = self._file("alone")
         self.started = self._file("started")
         self.trial = self._file("trial")
+        self.whole_model = self._file("whole-model")
         self.restart = self._file("restart")
         self.no_restart = self._file("no-restart")
         self.record = self._file("record")
@@ -161,6 +163,7 @@ class Mailbox:
         self.saving = self._file("saving")
         self.saved = self._file("saved")
         self.rescue = self._file("rescue")
+        self.wants_shards = self._file("wants-shards")
         self.stalls = self._file("stalls")
         self.advice = self._file("advice")
         self._has_told_error = False
@@ -187,6 +190,8 @@ class Mailbox:
             level, worker = Level(request[0]), request[1]
             is_used = any((x.level, x.worker) == (level, worker) for x in self.fallbacks)
             return None if is_used else Fallback(level, reason, worker)
+        if self.whole_model.exists():  # the system may have killed a rank for its memory
+            return Fallback(Level.OWN_SHARDING, reason)
         return Fallback(Level.EQUAL_BATCHES, reason) if self.trial.exists() else None
 
     def ready(self, rank: int | None) -> File:
@@ -208,6 +213,10 @@ class Mailbox:
     def all_lost(self) -> list[File]:
         """Those files `lost` that exist."""
         return [File(path) for path in sorted(Path(self.folder).glob("lost-*.json"))]
+
+    def shards(self, rank: int, number: int) -> Path:
+        """Holds that rank's shards of one of its models; see `_shard_files.py`."""
+        return Path(self.folder, f"shards-{rank}-{number}.pt")
 
     def created(self, rank: int | None) -> Path:
         """Grows by a line for each path that the rank creates."""

@@ -11,6 +11,7 @@ once. Only its launcher can tell that case from a run that has gone on without t
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import shutil
 import signal
@@ -40,9 +41,18 @@ from thinwire.errors import (
     WorkerFailedError,
 )
 from thinwire.loop import rank
-from thinwire.loop.interface import Listener, ddp_in, observer, open_hooks, optimizers_of, running
+from thinwire.loop.interface import (
+    Listener,
+    LocalShards,
+    ddp_in,
+    observer,
+    open_hooks,
+    optimizers_of,
+    running,
+)
 from thinwire.run._unedited._disk import full_disk_behind
 from thinwire.run._unedited._mailbox import TURN, Job, Mailbox
+from thinwire.run._unedited._shard_files import ShardFiles
 from thinwire.wire._lost import needs_lost_rank
 from thinwire.wire._place import local_rank
 from thinwire.wire._waiting import is_meeting, is_waiting
@@ -86,6 +96,7 @@ class Rescue:
         self._before_exit = before_exit
         self._folder = Path.cwd()
         self._models: list[weakref.ref[nn.Module]] = []
+        self._shard_files = ShardFiles(mailbox)
         self._watching = False
         self._script_ended = False
         self.outlived = False
@@ -103,6 +114,8 @@ class Rescue:
         """A method has begun to train this model. None is a split model, which no rank holds."""
         if not self._mailbox.started.exists():  # its time tells results from data
             self._mailbox.started.write()
+        if isinstance(model, LocalShards):
+            self._shard_files.add(model)
         if not (self._is_first_host or self._leads_joiner):
             return
         if self._script_ended:  # only a worker of the program has, and now it starts another
@@ -151,6 +164,8 @@ class Rescue:
 
     def save_after(self, error: BaseException | None) -> None:
         """Save the weights if this error ends a training, or follows a rank's end. Blocks."""
+        if error is not None:
+            self._offer_shards()
         is_training = self._watching and bool(open_hooks or running)
         if self._leads_joiner:
             self._await_request(error)
@@ -165,6 +180,13 @@ class Rescue:
         """Save the weights on another disk if this error comes from a full one."""
         if isinstance(error, Exception) and self._watching and full_disk_behind(error):
             self.save("the script has failed on a full disk")
+
+    def _offer_shards(self) -> None:
+        """This rank may end before its host's first one knows that it must save."""
+        try:
+            self._shard_files.offer()
+        except (OSError, RuntimeError) as error:  # the disk is full, or the GPU has failed
+            log.tolerated("saving this rank's shards", error)
 
     def advise(self) -> None:
         """Say what was saved, and how to go on."""
@@ -244,6 +266,7 @@ class Rescue:
 
     def save(self, why: str = "") -> None:
         """Save rank 0's weights, once; by default for a lost rank. Any thread may call. Blocks."""
+        self._offer_shards()
         with self._saving:
             if self._passes < 2 or rank() or self._has_saved:
                 return
@@ -260,10 +283,10 @@ class Rescue:
         self._mailbox.saving.write()
         try:
             for number, model in enumerate(models, start=1):
-                weights = f"the weights of {type(model).__name__}"
+                weights = f"the weights of {_name_of(model)}"
                 path = folder / (f"{name}-{number}" if len(models) > 1 else name)
                 try:
-                    saved, line = _write_anywhere(model, path)
+                    saved, line = self._write_anywhere(model, path)
                 except _UnsavedError as error:
                     where = f"in {folder} or elsewhere"
                     self._advice.append(f"{weights} couldn't be saved {where}: {error}")
@@ -273,15 +296,33 @@ class Rescue:
                 self._mailbox.saved.write([str(saved) for _, saved, _ in rescued])
             # These are larger and matter less, so they come after all weights.
             for model, saved, line in rescued:
+                when = "shards the model" if isinstance(model, LocalShards) else "trains"
                 self._advice.append(
-                    f"{cause}, so the weights of {type(model).__name__} are saved in {saved}. To "
+                    f"{cause}, so the weights of {_name_of(model)} are saved in {saved}. To "
                     f"go on from them, {self._move_words(saved)}have the script call {line} before "
-                    f"it trains, and start it with --send {saved.name}. "
+                    f"it {when}, and start it with --send {saved.name}. "
                     f"{_save_optimizers(model, saved)}{last}"
                 )
         finally:
             with contextlib.suppress(OSError):
                 self._mailbox.saving.remove()
+
+    def _write_anywhere(self, model: nn.Module, path: Path) -> tuple[Path, str]:
+        """As `_write_weights`, but on another disk if this path fails."""
+        problem = ""
+        state_dict = model.state_dict
+        if isinstance(model, LocalShards):
+            state_dict = functools.partial(self._shard_files.whole_weights, model)
+            model = model.original
+        for folder in (lambda: path.parent, Path.home, tempfile.gettempdir):
+            try:
+                return _write_weights(model, state_dict(), Path(folder(), path.name))
+            except Exception as error:
+                log.tolerated("saving the weights", error)
+                problem = problem or full_disk_behind(error) or one_line(error)
+                if isinstance(error, TimeoutError):  # no other disk has the missing shards
+                    break
+        raise _UnsavedError(problem)
 
     def _move_words(self, saved: Path) -> str:
         if self._leads_joiner:
@@ -328,6 +369,8 @@ class Rescue:
 
 def _save_optimizers(model: nn.Module, weights: Path) -> str:
     """Write the states of a model's optimizers beside its weights. Returns the advice on them."""
+    if isinstance(model, LocalShards):  # no plain optimizer could load the state's DTensors
+        return _BEGIN_ANEW
     files: list[Path] = []
     try:
         optimizers = optimizers_of(model, frozen=True)
@@ -354,24 +397,18 @@ def _save_optimizers(model: nn.Module, weights: Path) -> str:
     )
 
 
-def _write_anywhere(model: Any, path: Path) -> tuple[Path, str]:
-    """As `_write_weights`, but on another disk if this path fails."""
-    problem = ""
-    for folder in (lambda: path.parent, Path.home, tempfile.gettempdir):
-        try:
-            return _write_weights(model, Path(folder(), path.name))
-        except Exception as error:
-            log.tolerated("saving the weights", error)
-            problem = problem or full_disk_behind(error) or one_line(error)
-    raise _UnsavedError(problem)
+def _name_of(model: nn.Module) -> str:
+    """That of the script's class. FSDP gives a model a subclass."""
+    if isinstance(model, LocalShards):
+        model = model.original
+    return type(model).__name__.removeprefix("FSDP")
 
 
-def _write_weights(model: Any, path: Path) -> tuple[Path, str]:
+def _write_weights(model: Any, weights: dict[str, Any], path: Path) -> tuple[Path, str]:
     """Write the form that the model's library loads. Returns the path, and the line that loads."""
     library = {base.__module__.partition(".")[0] for base in type(model).__mro__}
     file = path.with_suffix(".pt")
     try:
-        weights = model.state_dict()
         if not (library & {"peft", "transformers"} and hasattr(model, "save_pretrained")):
             torch.save(weights, file)
             return file, f'model.load_state_dict(torch.load("{file.name}", map_location="cpu"))'
@@ -383,4 +420,4 @@ def _write_weights(model: Any, path: Path) -> tuple[Path, str]:
         raise
     if hasattr(model, "peft_config"):
         return path, f'PeftModel.from_pretrained(base_model, "{path.name}", is_trainable=True)'
-    return path, f'{type(model).__name__}.from_pretrained("{path.name}")'
+    return path, f'{_name_of(model)}.from_pretrained("{path.name}")'

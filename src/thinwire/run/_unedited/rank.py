@@ -7,6 +7,7 @@ of thinwire. Whether it did is checked, so that no script trains in its plain wa
 from __future__ import annotations
 
 import atexit
+import contextlib
 import dataclasses
 import functools
 import os
@@ -55,11 +56,12 @@ from thinwire.run._unedited._bypassed import BypassedWrapper
 from thinwire.run._unedited._fallback import Fallback, Level
 from thinwire.run._unedited._frameworks import allow_any_device, place_frameworks
 from thinwire.run._unedited._going_on import GoingOn
-from thinwire.run._unedited._imposed import has_imposed, impose, leave_to_script
+from thinwire.run._unedited._imposed import SHARDED_METHODS, has_imposed, impose, leave_to_script
 from thinwire.run._unedited._machine import Machine
 from thinwire.run._unedited._mailbox import TIME_TO_SAVE, Mailbox
 from thinwire.run._unedited._report import RunReport
 from thinwire.run._unedited._rescue import Rescue
+from thinwire.run._unedited._sharding import KEEP_SHARDING, HostSharding
 from thinwire.run._unedited._starting import Start
 from thinwire.run._unedited._stopping import Stopping
 from thinwire.run._unedited._updates import OwnExchange, watch_updates
@@ -76,6 +78,7 @@ from thinwire.run._unedited.children import (
 from thinwire.run._unedited.restart import WARM_UP_STEPS, Restart, request_restart
 from thinwire.run.program import Program
 from thinwire.run.settings import MethodSpec
+from thinwire.run.split._miniature import is_out_of_memory
 from thinwire.run.split.unedited import (
     check_settings,
     end_splits,
@@ -103,7 +106,7 @@ _SHARE = "If the script is written for one PC, start it with `thinwire share`"
 
 _LOCAL_STEPS = (
     "The ranks took local steps, so their weights differed. If the script needs them equal, as to "
-    "compare them, start it with --method ssgd"
+    "compare them, start it with"
 )
 
 _FOR_ONE_PC = re.compile(
@@ -125,6 +128,7 @@ class Request(msgspec.Struct, kw_only=True):
         quiet: whether to leave out the lines of progress.
         parts: as `--parts` gives them; None without the flag.
         one_machine: whether the first start has the view of one machine.
+        keep_sharding: whether the script's FSDP shards its model over all hosts.
     """
 
     method: str | None = None
@@ -132,6 +136,7 @@ class Request(msgspec.Struct, kw_only=True):
     quiet: bool = False
     parts: str | None = None
     one_machine: bool = False
+    keep_sharding: bool = False
 
 
 def check_method(method: str) -> MethodSpec:
@@ -191,6 +196,8 @@ def run_with_method(program: Program, method: str | None, **options: Any) -> int
         check_parts(request.parts, method, size())
     if request.one_machine and not Mailbox.of_rank().may_restart:
         raise InputError("--one-machine has no effect without --hosts")
+    if request.keep_sharding and method not in (None, "auto"):
+        raise InputError("--keep-sharding trains without a method. Leave out one of the two")
     report = RunReport(request.out)
     request.out = report.folder
     watch = _Watch(program, request, report, Handover.offer(msgspec.json.encode(request)))
@@ -234,7 +241,8 @@ def _run(watch: _Watch, report: RunReport, script: Callable[[], None]) -> int:
         watch.restart_after(error)
         # 3. The notes decide whether the launcher's line can stand for the whole error.
         advice = watch.explain(error)
-        suggest_split(error)
+        if not advice.endswith(KEEP_SHARDING):
+            suggest_split(error)
         _suggest_share(error)
         # 4. Save before the launcher is told, since it then ends the ranks of all hosts.
         save_splits(error)
@@ -339,8 +347,11 @@ class _Watch:
             observer.before_update.listen(Listener.LAUNCHER, self._on_step),
             *watch_updates(self._on_update),
         ]
-        if self._spec.name == "auto":
-            self._watching += OwnExchange(self._on_own_exchange).stops
+        self._looking = (
+            OwnExchange(self._on_own_exchange).stops if self._spec.name == "auto" else []
+        )
+        self._watching.append(self._stop_looking)
+        self._sharding: HostSharding | None = None
         keep_launchers_here()
         parts = None if request.parts is None else parse_rank_parts(request.parts)
         has_no_method = mailbox.has_level(Level.NO_METHOD, Level.CAPTURED_STEP)
@@ -371,6 +382,12 @@ class _Watch:
             self._unequal = impose(self._spec, self.on_start, parts)
             if size() > 1:
                 self._watching += BypassedWrapper(self._spec, self._on_own_exchange).stops
+            if size() > 1 and self._spec.name in SHARDED_METHODS:
+                keeps = request.keep_sharding or mailbox.has_level(Level.OWN_SHARDING)
+                is_named = self._spec.name != "auto"
+                self._sharding = HostSharding(
+                    mailbox, self._restart, is_named, keeps, self._stop_looking
+                )
             going_on.unequal = self._unequal
             report.last_warning = going_on.close
         allow_any_device()
@@ -463,7 +480,16 @@ class _Watch:
 
     def _on_own_exchange(self, habit: str) -> None:
         self._has_own_exchange = True
-        leave_to_script(habit)
+        leave_to_script(habit, "" if self._sharding is None else self._sharding.cost())
+
+    def _stop_looking(self) -> None:
+        """The script has no exchange of its own between the hosts, or has been found to."""
+        while self._looking:
+            self._looking.pop()()
+
+    @property
+    def _has_host_mesh(self) -> bool:
+        return self._sharding is not None and self._sharding.is_on
 
     def end_training(self) -> None:
         """The script has ended well, or its worker has. Blocks."""
@@ -505,6 +531,13 @@ class _Watch:
             self._machine.after_early_error(error, self.workers.have_children_run)
         if not isinstance(error, Exception):
             return
+        if self._has_host_mesh and self._spec.name == "auto":
+            is_training = bool(open_hooks) or not self.started
+            if is_training and not (self.rescue.has_other_cause(error) or restart.loses_work()):
+                restart.request_after(error, Level.OWN_SHARDING)
+            with contextlib.suppress(OSError):
+                self.mailbox.whole_model.remove()
+            return
         trial = None if self._unequal is None else self._unequal.trial
         if trial is not None and trial.is_on:
             restart.request_after(error, Level.EQUAL_BATCHES)
@@ -528,11 +561,16 @@ class _Watch:
         trial = None if self._unequal is None else self._unequal.trial
         if trial is not None and (trial.has_begun or trial.grown_to):
             error.add_note(f"thinwire: {trial.advice()}")
+        if self._has_host_mesh and is_out_of_memory(error):
+            advice = f"Each host holds the whole model. {KEEP_SHARDING}"
+            error.add_note(f"thinwire: {advice}")
+            return advice
         are_equal = all(loop.method.traits.lockstep for loop in running)
         if are_equal or self.rescue.has_other_cause(error):
             return ""
-        error.add_note(f"thinwire: {_LOCAL_STEPS}")
-        return _LOCAL_STEPS
+        flag = "--keep-sharding" if self._has_host_mesh else "--method ssgd"
+        error.add_note(f"thinwire: {_LOCAL_STEPS} {flag}")
+        return f"{_LOCAL_STEPS} {flag}"
 
     def check_end(self) -> None:
         """Raise an InputError if the method never began."""
@@ -563,8 +601,9 @@ class _Watch:
         raise InputError(
             f"{self._program.name} {when} without reaching a place where {self._spec.name} can "
             f"act. {_SHARE}. `thinwire run` needs a training by Transformers' Trainer, Lightning, "
-            "Accelerate, Fabric or DistributedDataParallel. FSDP and DeepSpeed run only without "
-            "--method. A plain loop gets the method by these three lines:\n"
+            "Accelerate, Fabric, DistributedDataParallel or fully_shard. The older FSDP and "
+            "DeepSpeed run only without --method. A plain loop gets the method by these "
+            "three lines:\n"
             "  import thinwire as tw\n"
             f"  model, optimizer = tw.distribute(model, optimizer, {arguments})\n"
             "  tw.finish()  # after the loop\n"

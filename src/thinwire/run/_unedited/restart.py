@@ -136,9 +136,14 @@ class Restart:
             return False
         return time.monotonic() - self._began > _FIRST_SECONDS
 
+    @property
+    def has_work(self) -> bool:
+        """As `loses_work`, of this rank alone."""
+        return self._has_work or self._is_late
+
     def loses_work(self) -> bool:
         """Whether any rank has saved its weights, or has trained for more than a moment. Blocks."""
-        if self._has_work or self._is_late:
+        if self.has_work:
             return True
         try:
             return self.store is not None and self.store.check([HAS_WORK])

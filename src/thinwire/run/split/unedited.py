@@ -57,7 +57,7 @@ def impose_split(settings: Mapping[str, Any]) -> None:
 
     def from_pretrained(plain: Callable[..., Any], cls: Any, *args: Any, **options: Any) -> Any:
         name = args[0] if args else options.get("pretrained_model_name_or_path")
-        if name is None or not _is_language_model(cls) or hasattr(cls, "is_split_class"):
+        if name is None or not is_language_model(cls) or hasattr(cls, "is_split_class"):
             return plain(cls, *args, **options)
         from thinwire.run.split._starting import start_split
 
@@ -105,7 +105,10 @@ def suggest_split(error: BaseException) -> None:
         )
 
 
-def _is_language_model(cls: type) -> bool:
+def is_language_model(cls: type) -> bool:
+    """Whether this is the class of a model that `--split` can split."""
+    if not any(base.__module__.startswith("transformers.") for base in cls.mro()):
+        return False
     from transformers.models.auto import modeling_auto as auto
 
     known = {
