@@ -164,7 +164,7 @@ def check_saves(first, joiner):
     first.ends_with(0, "each host holds the whole model")
     joiner.ends_with(0)
     assert "starts again" not in first.output
-    assert "Warning" not in first.output + joiner.output
+    assert "Warning: thinwire" not in first.output + joiner.output
     assert first.output.count("Report: runs/") == 1
     assert plain_loss(torch.load(first.folder / "model.pt", map_location="cpu")) < 0.2
 

@@ -149,10 +149,9 @@ def show_mean_to_files(shards: LocalShards, sharing: Sharing, undo: contextlib.E
     be recognised in a file by the values of one shard."""
 
     def gather(plain: Callable[..., Any], tensor: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if tensor.numel() > 1:  # scripts gather a gradient's norm in each step
-            address = local_shard(tensor).data_ptr()
-            if any(param.data_ptr() == address for _, param in shards.pairs):
-                sharing.before_saving("model")
+        address = local_shard(tensor).data_ptr()  # 0 for an empty shard
+        if address and any(param.data_ptr() == address for _, param in shards.pairs):
+            sharing.before_saving("model")
         return plain(tensor, *args, **kwargs)
 
     def save(_: str, plain: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
