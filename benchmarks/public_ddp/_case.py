@@ -12,6 +12,7 @@ MEAN_IOU = "mean IoU, %"
 LOSS = "loss"
 NAMED = "named programs"
 NEW = "new programs"
+SHARDED = "sharded programs"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -36,7 +37,7 @@ class Case:
         needs_cuda: Whether all its runs are on the CUDA stand-in. Each of thinwire's hosts then has
             one GPU, and the control's machine has two.
         metric: The name of what the shipped file is judged by.
-        table: `NAMED` or `NEW`, if it belongs to one of these tables of the page.
+        table: `NAMED`, `NEW` or `SHARDED`, if it belongs to one of these tables of the page.
     """
 
     program: Program

@@ -37,7 +37,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from common._code import ROOT, measured_code
 from common._stored_rows import Row, StoredRows
 from public_ddp import _pairs
-from public_ddp._case import NAMED, NEW
+from public_ddp._case import NAMED, NEW, SHARDED
 from public_ddp._cases import CASES, PAIRED, UNSEEN
 from public_ddp._programs import EPOCHS
 from public_ddp._resumed_runs import DELAY, LINK, STOP_AFTER, Training, measure
@@ -179,6 +179,7 @@ def stored_tables(store: StoredRows) -> dict[str, str]:
         "unseen programs": stored_table(store, list(UNSEEN), is_mixed=False),
         NAMED: stored_table(store, names_in(NAMED), is_mixed=False),
         NEW: stored_table(store, names_in(NEW), is_mixed=False),
+        SHARDED: stored_table(store, names_in(SHARDED), is_mixed=False),
     }
 
 

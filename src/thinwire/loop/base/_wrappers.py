@@ -34,6 +34,9 @@ M = TypeVar("M", bound=nn.Module)
 _KEPT = "_thinwire_kept_frozen"
 _AROUND_OPTIMIZERS = {"AcceleratedOptimizer", "LightningOptimizer", "_FabricOptimizer"}
 
+_CONTAINERS = {"OptimizersContainer"}
+"""torchtitan's is an optimizer of all parameters, whose step only calls the true ones."""
+
 _CALLBACK = "callbacks=[ThinwireCallback(method=...)], imported from thinwire.integrations"
 
 _LINES = {
@@ -162,6 +165,8 @@ def optimizers_of(model: nn.Module, frozen: bool = False) -> list[Optimizer]:
     def search() -> list[Optimizer]:
         optimizers = []
         for optimizer in alive("torch.optim", "Optimizer", model):
+            if any(kind.__name__ in _CONTAINERS for kind in type(optimizer).__mro__):
+                continue
             if "param_groups" in vars(optimizer) and unwrapped(optimizer) is optimizer:
                 own = [places[id(p)] for p in optimized(optimizer) if id(p) in places]
                 optimizers += [(min(own), optimizer)] if own else []

@@ -49,7 +49,7 @@ class ShardedGradients:
         # By pair: the DTensor's gradient as it was last seen, and its shard.
         self._seen: list[tuple[Any, torch.Tensor | None]] = [(None, None)] * len(shards.pairs)
         self._lent: list[tuple[Any, Any]] = []
-        self._awaits_backward = False
+        self._is_in_step = False
         self._last_forward: Forward | None = None
         place = Listener.SHARDS
         for loop in loops:
@@ -81,20 +81,21 @@ class ShardedGradients:
             reshard(self._shards.original)
         self._shards.follow()
         self._follow()
-        self._awaits_backward |= forward.has_gradients
+        self._is_in_step |= forward.has_gradients
 
     def _on_backward(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         result = plain(*args, **kwargs)
         if inside_backward():
             return result
-        self._follow(is_news=self._awaits_backward)
-        if self._awaits_backward:
-            self._awaits_backward = False
+        # A loss in chunks has several backward passes for one forward pass.
+        self._follow(is_news=self._is_in_step)
+        if self._is_in_step:
             for loop in self._loops:
                 _mark_gradients(loop)
         return result
 
     def _before_step(self) -> None:
+        self._is_in_step = False
         self._shards.follow()
         self._follow()
 

@@ -151,11 +151,18 @@ def add_trainer_callback() -> None:
 
 def _add_to_transformers(internals: Any) -> None:
     from thinwire.integrations.transformers._checkpoints import train_from_agreed
+    from thinwire.integrations.transformers._sharded import ShardedSteps
 
     def train(trainer: Any, plain: Any, checkpoint: Any) -> Any:
-        if _has_no_replicas(trainer):
+        if not _has_no_replicas(trainer):
+            return train_from_agreed(trainer, plain, checkpoint)
+        if not trainer.is_fsdp_enabled:
             return plain(checkpoint)
-        return train_from_agreed(trainer, plain, checkpoint)
+        trainer.add_callback(steps := ShardedSteps(trainer))
+        try:
+            return plain(checkpoint)
+        finally:
+            trainer.remove_callback(steps)
 
     internals.wrap_train(None, train)  # a callback that comes now can't do that
     for name in ("train", "evaluate", "predict"):  # an early score needs the later ones' scale
@@ -167,7 +174,7 @@ def _has_no_replicas(trainer: Any) -> bool:
     if "_split_trainer" in vars(trainer):
         return True
     launch = current_launch()
-    if (launch.method or launch.default) not in SHARDED_METHODS:
+    if (launch.method or launch.default) not in (*SHARDED_METHODS, "ssgd"):
         return False
     strategies = {kind.__name__ for kind in type(getattr(trainer, "strategy", None)).__mro__}
     return (

@@ -15,6 +15,7 @@ by a second start with the script's own sharding.
 from __future__ import annotations
 
 import dataclasses
+import math
 import os
 import re
 import weakref
@@ -31,7 +32,7 @@ from thinwire._base.fibers import inside_backward
 from thinwire._base.importing import when_imported
 from thinwire._base.observing import tell
 from thinwire._base.patching import patch, patch_everywhere
-from thinwire._base.torch_internals import accumulation_hooks, local_shard
+from thinwire._base.torch_internals import SPMD_TYPE, accumulation_hooks, local_shard
 from thinwire.errors import InputError
 from thinwire.loop import rank, size
 from thinwire.loop.interface import (
@@ -140,6 +141,10 @@ class HostSharding:
         if not _is_data_parallel(options, new):
             self._give_up("it has tensor, expert or pipeline parallelism")
         options["mesh"] = self._host_mesh(options.get("mesh"))
+        if options.pop("dp_mesh_dims", None) is not None:
+            # On the script's mesh, these only say that all ranks have the same weight.
+            for param in new:
+                vars(param).pop(SPMD_TYPE, None)
         if type(options.get("reshard_after_forward")) is int:  # a number of ranks
             options["reshard_after_forward"] = True
         result = plain(module, **options)
@@ -342,7 +347,11 @@ def _is_data_parallel(options: dict[str, Any], params: list[nn.Parameter]) -> bo
     mesh = options.get("mesh")
     if mesh is not None and mesh.size() != size():
         return False
-    return options.get("dp_mesh_dims") is None and not any(map(_is_sharded, params))
+    if mesh is not None and (dims := options.get("dp_mesh_dims")) is not None:
+        names = (*dims.shard_names, *dims.replicate_names)
+        if math.prod(mesh.size(mesh.mesh_dim_names.index(name)) for name in names) != size():
+            return False
+    return not any(map(_is_sharded, params))
 
 
 def _has_model_parallel_mesh() -> bool:

@@ -106,7 +106,7 @@ _SHARE = "If the script is written for one PC, start it with `thinwire share`"
 
 _LOCAL_STEPS = (
     "The ranks took local steps, so their weights differed. If the script needs them equal, as to "
-    "compare them, start it with"
+    "compare them, start it with --method ssgd"
 )
 
 _FOR_ONE_PC = re.compile(
@@ -347,9 +347,10 @@ class _Watch:
             observer.before_update.listen(Listener.LAUNCHER, self._on_step),
             *watch_updates(self._on_update),
         ]
-        self._looking = (
-            OwnExchange(self._on_own_exchange).stops if self._spec.name == "auto" else []
-        )
+        self._looking: list[Callable[[], None]] = []
+        # An own exchange has exact gradients, and many lines advise `ssgd` to get those.
+        if self._spec.name == "auto" or self._spec == MethodSpec.parse("ssgd"):
+            self._looking = OwnExchange(self._on_own_exchange).stops
         self._watching.append(self._stop_looking)
         self._sharding: HostSharding | None = None
         keep_launchers_here()
@@ -568,9 +569,8 @@ class _Watch:
         are_equal = all(loop.method.traits.lockstep for loop in running)
         if are_equal or self.rescue.has_other_cause(error):
             return ""
-        flag = "--keep-sharding" if self._has_host_mesh else "--method ssgd"
-        error.add_note(f"thinwire: {_LOCAL_STEPS} {flag}")
-        return f"{_LOCAL_STEPS} {flag}"
+        error.add_note(f"thinwire: {_LOCAL_STEPS}")
+        return _LOCAL_STEPS
 
     def check_end(self) -> None:
         """Raise an InputError if the method never began."""
