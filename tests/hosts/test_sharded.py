@@ -368,3 +368,103 @@ def test_a_stop_leaves_the_whole_weights(run):
     first.ends_with(130, "before it shards the model")
     joiner.ends_with(1)
     assert rescued_loss(first.folder) < 0.2
+
+
+FABRIC = """
+from lightning.fabric import Fabric
+from lightning.fabric.strategies import FSDPStrategy
+strategy = FSDPStrategy(auto_wrap_policy={torch.nn.Linear}, state_dict_type="{kind}")
+fabric = Fabric(strategy=strategy, precision="bf16-mixed")
+fabric.launch()
+net = fabric.setup_module(Net())
+optimizer = fabric.setup_optimizers(torch.optim.AdamW(net.parameters(), 0.01))
+state = {"model": net, "optimizer": optimizer}
+def step():
+    for index in range(2):
+        x = torch.randn(32, 16, generator=generator).to(fabric.device)
+        with fabric.no_backward_sync(net, enabled=index == 0):
+            fabric.backward((net(x) - x).float().square().mean() / 2)
+    fabric.clip_gradients(net, optimizer, max_norm=1.0)
+    optimizer.step()
+    optimizer.zero_grad()
+generator = torch.Generator().manual_seed(rank)
+for _ in range(60):
+    step()
+assert running[0].steps == 60 and type(running[0].method).__name__ == "Continuous"
+both = [None, None]
+dist.all_gather_object(both, [x.detach().cpu() for x in optimizer.param_groups[0]["params"]])
+fabric.save("checkpoint", state)
+step()
+fabric.load("checkpoint", state)
+for ours, theirs, loaded in zip(*both, optimizer.param_groups[0]["params"]):
+    assert not torch.equal(ours, theirs)
+    torch.testing.assert_close(loaded.cpu(), (ours + theirs) / 2)
+step()
+weights = net.state_dict()
+if rank == 0:
+    torch.save(weights, "model.pt")
+"""
+
+LIGHTNING = """
+import lightning as L
+from lightning.pytorch.strategies import ModelParallelStrategy
+class Module(L.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.net = Net()
+    def configure_model(self):
+        if isinstance(self.trainer.strategy, ModelParallelStrategy):
+            fully_shard(self.net, mesh=self.device_mesh["data_parallel"])
+    def training_step(self, x, _):
+        return (self.net(x) - x).square().mean()
+    def configure_optimizers(self):
+        return torch.optim.AdamW(self.parameters(), 0.01)
+    def on_train_end(self):
+        assert running[0].steps == 60 and type(running[0].method).__name__ == "Continuous"
+trainer = L.Trainer(strategy={kind}, max_epochs=2, logger=False, enable_checkpointing=False)
+trainer.fit(Module(), torch.utils.data.DataLoader(torch.randn(1920, 16), 32))
+trainer.save_checkpoint("last.ckpt")
+if rank == 0:
+    weights = torch.load("last.ckpt")["state_dict"]
+    torch.save({name.removeprefix("net."): x for name, x in weights.items()}, "model.pt")
+"""
+
+TRAINER = """
+import transformers
+from thinwire.loop.interface import open_hooks
+class Scored(Net):
+    def forward(self, x):
+        return {"loss": (super().forward(x) - x).square().mean()}
+class Counts(transformers.TrainerCallback):
+    def on_step_begin(self, args, state, control, **_):
+        if state.global_step == 50:
+            assert type(running[0].method).__name__ == "Continuous"
+            assert open_hooks[0].waits.entered < 20, "the ranks wait in each step"
+arguments = transformers.TrainingArguments(
+    "out", max_steps=60, learning_rate=0.02, per_device_train_batch_size=32, logging_steps=1,
+    fsdp=True, fsdp_config={"version": {kind}, "use_orig_params": True, "min_num_params": 100},
+)
+data = [{"x": x} for x in torch.randn(1920, 16)]
+transformers.Trainer(Scored(), arguments, train_dataset=data, callbacks=[Counts()]).train()
+if rank == 0:
+    from safetensors.torch import load_file
+    torch.save(load_file("out/checkpoint-60/model.safetensors"), "model.pt")
+"""
+
+
+@pytest.mark.device(standin="4090,4090")
+@pytest.mark.parametrize(
+    ("script", "kind"),
+    [
+        (FABRIC, "full"),
+        (FABRIC, "sharded"),
+        (LIGHTNING, "'fsdp'"),
+        (LIGHTNING, "ModelParallelStrategy(2, 1, save_distributed_checkpoint=False)"),
+        (TRAINER, "1"),
+        (TRAINER, "2"),
+    ],
+    ids=["fabric", "fabric's shards", "lightning", "lightning 2", "trainer 1", "trainer 2"],
+)
+def test_a_frameworks_switch_leads_to_local_steps(run, script, kind):
+    env = {"CUDA_VISIBLE_DEVICES": "0"}, {"CUDA_VISIBLE_DEVICES": "1"}
+    check_saves(*run(script.replace("{kind}", kind), env=env))

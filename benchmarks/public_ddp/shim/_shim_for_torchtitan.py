@@ -6,6 +6,7 @@ import sys
 from types import ModuleType
 from typing import Any
 
+from _shim_fsdp import fit_fsdp
 from _shim_pace import pace
 from _shim_patching import after_import
 
@@ -37,6 +38,7 @@ class _Missing(ModuleType):
 
 
 def prepare() -> None:
+    fit_fsdp()
     for name in ("grain", "grain.python", "renderers", "renderers.base", "renderers.configs"):
         sys.modules[name] = _Missing(name)
     after_import(

@@ -1,5 +1,13 @@
-"""TRL's SFTTrainer under FSDP, which needs nothing beyond what it needs under DDP."""
+"""TRL's SFTTrainer under FSDP."""
 
-from _shim_for_sft import prepare, score
+from __future__ import annotations
 
-__all__ = ["prepare", "score"]
+import _shim_for_sft
+from _shim_fsdp import fit_fsdp
+
+score = _shim_for_sft.score
+
+
+def prepare() -> None:
+    fit_fsdp()
+    _shim_for_sft.prepare()

@@ -336,8 +336,14 @@ register(
     Row("transformers.TrainingArguments", "__post_init__", "to give a compared run its own folder"),
 )
 register(
-    "For a script that shards its model by FSDP2, under `thinwire run`",
+    "For a script that shards its model by FSDP, under `thinwire run`",
     Row("torch.distributed.fsdp", "fully_shard", "to shard a model inside each host", "skip"),
+    Row(
+        "torch.distributed.fsdp.FullyShardedDataParallel",
+        "__init__",
+        "to give a host with one rank the whole model",
+        "skip",
+    ),
     Row(
         "torch.distributed.fsdp.FSDPModule",
         "set_gradient_divide_factor",

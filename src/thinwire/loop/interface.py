@@ -86,7 +86,7 @@ from thinwire.loop.hooks._waits import REMEDIES, between_rounds
 from thinwire.loop.observer._calls import Collective, Forward, may_train
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
-from thinwire.loop.observer._steps import OptimizerPatch, route_kept_steps
+from thinwire.loop.observer._steps import OptimizerPatch, before_closure, route_kept_steps
 from thinwire.loop.pacing import Pacer, schedulers_of
 from thinwire.loop.public import begin_loops, choose_method, end_loops
 from thinwire.loop.record._cost import ForwardCost, charging_backward
@@ -144,6 +144,7 @@ __all__ = [
     "asked",
     "at_exit",
     "batch_indices",
+    "before_closure",
     "begin_loops",
     "between_rounds",
     "charging_backward",

@@ -8,7 +8,8 @@ its own optimizer:
                  optimizer ─────────┘                              ▲
     a method:    `optimized(optimizer)` ───────────────────────────┘
 
-The shards stay where FSDP has put them, since a script may have kept a state dict of them.
+The shards stay where FSDP has put them, since a script may have kept a state dict of them. The
+older FSDP's parameters are no DTensors. They get plain ones too, since it moves them in each pass.
 """
 
 from __future__ import annotations
@@ -59,10 +60,10 @@ class LocalShards(StandIn):
         self.divisor = divisor
         self.pairs: list[tuple[Any, nn.Parameter]] = []
         for param in original.parameters():
-            shard = local_shard(param)
-            # A quantized weight is frozen, and has no plain form.
-            if shard is not param and type(shard) is torch.Tensor:
-                plain = nn.Parameter(shard.detach(), param.requires_grad)
+            shard = local_shard(param).detach()
+            if type(shard) is torch.Tensor:  # a quantized weight is frozen, and has no plain form
+                plain = nn.Parameter(shard, param.requires_grad)
+                plain.grad_dtype = None  # FSDP may accumulate in its lower precision
                 vars(plain)["sharded"] = param
                 _plain[id(param)] = plain
                 self.pairs.append((param, plain))
@@ -72,7 +73,8 @@ class LocalShards(StandIn):
         """Follow what the script has moved, frozen or unfrozen."""
         for param, plain in self.pairs:
             shard = local_shard(param)
-            if plain.data_ptr() != shard.data_ptr():
+            is_cast_for_pass = shard is param and shard.dtype != plain.dtype
+            if plain.data_ptr() != shard.data_ptr() and not is_cast_for_pass:
                 plain.data = shard.detach()
             if plain.requires_grad != param.requires_grad:
                 plain.requires_grad_(param.requires_grad)

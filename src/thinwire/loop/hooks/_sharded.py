@@ -141,6 +141,8 @@ def _mark_gradients(loop: Loop) -> None:
 
 def _like(param: Any, shard: torch.Tensor) -> torch.Tensor:
     """The DTensor that has this shard, and is divided as the parameter is."""
+    if local_shard(param) is param:
+        return shard
     layout = {"shape": param.shape, "stride": param.stride()}
     return type(param).from_local(shard, param.device_mesh, param.placements, **layout)
 

@@ -127,6 +127,7 @@ BEFORE_STEP = (
     Listener.BUFFERS,  # the other ranks may be waiting for this in their forward passes
     Listener.UNEQUAL,  # may wait for the ranks' reports, so all offers must have been made
 )
+BEFORE_CLOSURE = (Listener.HOOKING,)
 # These two come from torch's own step, of any optimizer, which a method may take or leave out.
 # RECORD times that step, and so is next to it.
 BEFORE_UPDATE = (

@@ -35,6 +35,10 @@ _KEPT_STEP = (
 _patches: dict[int, OptimizerPatch] = {}
 """By the `id` of an optimizer: the patch that takes its own step."""
 
+before_closure = Event[Callable[[torch.optim.Optimizer], object]](order.BEFORE_CLOSURE)
+"""An optimizer without a method is given a closure. A method that begins now takes that step, which
+it couldn't do at the closure's forward pass. It is told only after `route_kept_steps`."""
+
 
 class StepEvents:
     """The events of one loop. They end with it, so a listener needn't stop.
@@ -179,6 +183,8 @@ def route_kept_steps(plain: Callable[..., None], optimizer: Any, *args: Any, **k
 
 @passing_on
 def _on_class_step(plain: Callable[..., Any], optimizer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    if id(optimizer) not in _patches and (args or kwargs.get("closure")):
+        before_closure.tell(optimizer)
     if (patch := _patches.get(id(optimizer))) is None:
         return plain(optimizer, *args, **kwargs)
     return patch.on_class_step(plain, *args, **kwargs)

@@ -313,7 +313,7 @@ class Rescue:
         state_dict = model.state_dict
         if isinstance(model, LocalShards):
             state_dict = functools.partial(self._shard_files.whole_weights, model)
-            model = model.original
+            model = _inside_fsdp(model)
         for folder in (lambda: path.parent, Path.home, tempfile.gettempdir):
             try:
                 return _write_weights(model, state_dict(), Path(folder(), path.name))
@@ -397,10 +397,16 @@ def _save_optimizers(model: nn.Module, weights: Path) -> str:
     )
 
 
+def _inside_fsdp(shards: LocalShards) -> nn.Module:
+    model = shards.original
+    is_wrapper = type(model).__name__ == "FullyShardedDataParallel"
+    return next(model.children()) if is_wrapper else model
+
+
 def _name_of(model: nn.Module) -> str:
-    """That of the script's class. FSDP gives a model a subclass."""
+    """That of the script's class. FSDP2 gives a model a subclass."""
     if isinstance(model, LocalShards):
-        model = model.original
+        model = _inside_fsdp(model)
     return type(model).__name__.removeprefix("FSDP")
 
 

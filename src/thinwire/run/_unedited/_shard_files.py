@@ -18,8 +18,8 @@ from thinwire.loop import rank
 from thinwire.loop.interface import LocalShards
 from thinwire.run._unedited._mailbox import TIME_TO_SAVE, TURN, Job, Mailbox
 
-_WRAPPERS = ("_checkpoint_wrapped_module", "_orig_mod")
-"""Activation checkpointing and `torch.compile` add these to a name. A plain model has neither."""
+_WRAPPERS = ("_checkpoint_wrapped_module", "_orig_mod", "_fsdp_wrapped_module")
+"""Activation checkpointing, `torch.compile` and the older FSDP add these to a name."""
 
 
 class ShardFiles:
@@ -77,7 +77,9 @@ class ShardFiles:
         whole = {}
         for (param, plain), shards in zip(model.pairs, zip(*by_rank, strict=True), strict=True):
             parts = [shard for shard in shards if shard.numel()] or [shards[0]]
-            whole[id(plain)] = torch.cat(parts, param.placements[-1].dim)
+            whole[id(plain)] = (
+                parts[0] if len(parts) == 1 else torch.cat(parts, param.placements[-1].dim)
+            )
         weights = {name: whole[id(x)] for name, x in model.named_parameters(remove_duplicate=False)}
         # Not by `state_dict`, at which FSDP frees weights that the script's thread may be using.
         for prefix, module in model.original.named_modules(remove_duplicate=False):

@@ -1,4 +1,4 @@
-"""Keeps the shards of a script that calls FSDP2's `fully_shard` off a slow link.
+"""Keeps the shards of a script that uses FSDP off a slow link.
 
 `fully_shard` gets the mesh of this rank's host in place of the script's. Each host then holds the
 whole model, and the method runs between the ranks that hold the same shards:
@@ -6,6 +6,9 @@ whole model, and the method runs between the ranks that hold the same shards:
     host A:  rank 0 ── FSDP ── rank 1
                │ method          │ method
     host B:  rank 2 ── FSDP ── rank 3
+
+The older `FullyShardedDataParallel` gets a group of one rank. Its shards on several ranks are flat
+pieces of many weights, whose state dicts assume the default group.
 
 That is decided at the first call. From then on the hosts would each train alone unless a method
 runs, so all that no method covers is an error. `run --hosts` answers any failure of the first steps
@@ -15,12 +18,14 @@ by a second start with the script's own sharding.
 from __future__ import annotations
 
 import dataclasses
+import inspect
 import math
 import os
 import re
+import warnings
 import weakref
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, NoReturn
 
 import torch
@@ -40,6 +45,7 @@ from thinwire.loop.interface import (
     Listener,
     LocalShards,
     alive,
+    before_closure,
     equalize_among,
     hook_of,
     observer,
@@ -114,6 +120,8 @@ class HostSharding:
         self._step_bytes = 0.0
         self._is_language_model = False
         self._meshes: dict[str, Any] = {}
+        self._fsdp: Any = None
+        self._is_wrapping = False
         self._divisor: float | None = None
         self._replicas: Any = None  # the group of the ranks that hold this one's shards
         self._is_on_trial = False
@@ -122,6 +130,12 @@ class HostSharding:
         when_imported("torch.distributed.fsdp", self._patch)
 
     def _patch(self, fsdp: Any) -> None:
+        self._fsdp = fsdp
+        patch(
+            "torch.distributed.fsdp.FullyShardedDataParallel.__init__",
+            self._wrap,
+            on=fsdp.FullyShardedDataParallel,
+        )
         patch_everywhere("torch.distributed.fsdp", ["fully_shard"], self._fully_shard)
         target = "torch.distributed.fsdp.FSDPModule.set_gradient_divide_factor"
         patch(target, self._set_divisor, on=fsdp.FSDPModule)
@@ -132,13 +146,12 @@ class HostSharding:
         modules = [module] if isinstance(module, nn.Module) else list(module)
         params = {id(param): param for part in modules for param in part.parameters()}.values()
         new = [param for param in params if not self._is_ours(param)]
-        if not self._is_decided:
-            self._is_decided = True
-            self._decide(options, new)
+        is_suited = _is_data_parallel(options.get("mesh"), options.get("dp_mesh_dims"), new)
+        self._decide(is_suited, options.get("mesh"))
         if not self.is_on:
             self._count(modules, new, options.get("mp_policy"))
             return plain(module, **options)
-        if not _is_data_parallel(options, new):
+        if not is_suited:
             self._give_up("it has tensor, expert or pipeline parallelism")
         options["mesh"] = self._host_mesh(options.get("mesh"))
         if options.pop("dp_mesh_dims", None) is not None:
@@ -151,21 +164,75 @@ class HostSharding:
         for part in modules:
             if any(_is_sharded(x) and not self._is_ours(x) for x in part.parameters()):
                 self._give_up("it gives some parameters a mesh of their own")
-            for inner in part.modules():
-                if inner in self._roots:
-                    self._roots.remove(inner)
-                    vars(inner).pop(_STOP)()
-            self._roots.add(part)
-            # On the module, since it would keep the module alive anywhere else.
-            vars(part)[_STOP] = observer.before_forward(part, Listener.HOOKING, self._on_forward)
+            self._add_root(part)
         return result
+
+    def _wrap(
+        self, init: Any, wrapper: nn.Module, module: nn.Module, *args: Any, **kwargs: Any
+    ) -> None:
+        """Goes around the older FSDP's constructor, which calls itself for the model's layers."""
+        if self._is_wrapping:
+            return init(wrapper, module, *args, **kwargs)
+        names = list(inspect.signature(init).parameters)[2:]
+        options = dict(zip(names, args, strict=False)) | kwargs
+        mesh, group = options.get("device_mesh"), options.get("process_group")
+        groups = group if isinstance(group, tuple) else (group or dist.group.WORLD,)
+        params = list(module.parameters())
+        is_suited = _is_data_parallel(mesh, None, params)
+        is_suited = is_suited and math.prod(map(dist.get_world_size, groups)) == size()
+        obstacle = ""
+        if not options.get("use_orig_params"):
+            obstacle = "it gives FullyShardedDataParallel no use_orig_params=True"
+        elif getattr(options.get("cpu_offload"), "offload_params", False):
+            obstacle = "it has FullyShardedDataParallel offload its weights"
+        self._decide(is_suited, mesh, obstacle, is_older=True)
+        if not self.is_on:
+            self._count([module], params, options.get("mixed_precision"))
+        elif obstacle or not is_suited or self._num_shards > 1:
+            self._give_up(obstacle or "it shards a further model in another way")
+        else:
+            options |= {
+                "process_group": self._host_mesh(mesh).get_group(),
+                "device_mesh": None,
+                "sharding_strategy": self._fsdp.ShardingStrategy.NO_SHARD,
+            }
+            warnings.filterwarnings("ignore", ".*NO_SHARD")  # the script hasn't chosen it
+        self._is_wrapping = True
+        try:
+            init(wrapper, module, **options)
+        finally:
+            self._is_wrapping = False
+        if self.is_on:
+            if options.get("sync_module_states"):  # the weights follow at the first pass
+                equalize_among(self._replicas, dict(wrapper.named_buffers()))
+            self._add_root(wrapper)
+        return None
+
+    def _add_root(self, model: nn.Module) -> None:
+        for inner in model.modules():
+            if inner in self._roots:
+                self._roots.remove(inner)
+                vars(inner).pop(_STOP)()
+        self._roots.add(model)
+        # On the module, since it would keep the module alive anywhere else.
+        vars(model)[_STOP] = observer.before_forward(model, Listener.HOOKING, self._on_forward)
 
     def _is_ours(self, param: Any) -> bool:
         return _is_sharded(param) and param.device_mesh in self._meshes.values()
 
-    def _decide(self, options: dict[str, Any], params: list[nn.Parameter]) -> None:
-        """Every rank comes to the same verdict. Blocks, if the mesh has all ranks."""
-        if not (self._is_named or self._mailbox.folder) or not _is_data_parallel(options, params):
+    def _decide(
+        self, is_suited: bool, mesh: Any, obstacle: str = "", is_older: bool = False
+    ) -> None:
+        """Every rank comes to the same verdict, at the first call. May block.
+
+        Args:
+            is_suited: Whether the call shards whole parameters over all ranks.
+            mesh: The script's, if it has given one.
+            obstacle: What rules local steps out, if the user could change that.
+            is_older: Whether the call is of `FullyShardedDataParallel`.
+        """
+        was_decided, self._is_decided = self._is_decided, True
+        if was_decided or not is_suited or not (self._is_named or self._mailbox.folder):
             return
         if _has_model_parallel_mesh():
             return
@@ -174,13 +241,13 @@ class HostSharding:
         places = share((os.environ.get("GROUP_RANK"), host_id()[-64:]))
         groups = [group for group, _ in places]
         self._hosts = [[r for r, x in enumerate(groups) if x == group] for group in Counter(groups)]
-        if self._is_named and len(self._hosts) == 1:
+        if self._is_named and len(self._hosts) == 1:  # to try it out on one machine
             self._hosts = [[other] for other in range(size())]
         if not self._is_named:
             is_one_machine = len({machine for _, machine in places}) == 1
             if len(self._hosts) == 1 or is_one_machine:
                 return
-            is_cpu = _device_type(options.get("mesh")) == "cpu"
+            is_cpu = _device_type(mesh) == "cpu"
             if (rate := time_group()) >= (_FAST_FOR_CPUS if is_cpu else _FAST_FOR_GPUS):
                 return
             self._rate = rate
@@ -188,24 +255,28 @@ class HostSharding:
             return
         if len({len(ranks) for ranks in self._hosts}) > 1:
             counts = " and ".join(str(len(ranks)) for ranks in self._hosts)
-            reason = f"the hosts have {counts} ranks, so no two of them would hold the same shards"
-            if self._is_named:
-                raise InputError(f"{reason}. Give each host as many by --processes")
-            if rank() == 0:
-                tell(f"{reason}. For local steps, give each host as many by --processes")
-            return
-        self._begin()
+            obstacle = f"the hosts have {counts} ranks. Give each as many by --processes"
+        elif is_older and self._num_shards > 1:
+            obstacle = "it uses FullyShardedDataParallel, and the hosts have several ranks"
+        if not obstacle:
+            self._begin(is_older)
+        elif self._is_named:
+            raise InputError(f"the script can't take local steps, because {obstacle}")
+        elif rank() == 0:
+            tell(f"the script's shards must cross the link, because {obstacle}")
 
-    def _begin(self) -> None:
+    def _begin(self, is_older: bool) -> None:
         self.is_on = True
         self._on_host_mesh()
         observer.backward.listen(Listener.HOOKING, self._on_backward)
+        before_closure.listen(Listener.HOOKING, self._before_closure)
         if self._restart is not None:
             self._is_on_trial = True
             self._mailbox.whole_model.write()
         launch = current_launch()
-        if self._num_shards > 1 and not self._is_named:
-            # `auto` would choose for each shard by itself, and exact steps must be so for all.
+        if (self._num_shards > 1 or is_older) and not self._is_named:
+            # `auto` may choose exact steps. It would do so for each shard by itself, and they need
+            # an exchange before the clipping, which the older FSDP does unseen.
             launch = dataclasses.replace(launch, method="continuous", settings={})
         if self._own_host.index(rank()):  # the first shard's ranks record and speak for the hosts
             launch = dataclasses.replace(launch, is_silent=True)
@@ -245,7 +316,8 @@ class HostSharding:
         if forward.is_repeated or hook_of(model) is not None:
             return
         if forward.trains and any(param.requires_grad for param in model.parameters()):
-            self._begin_method(forward)
+            if self._begin_method(model):
+                observer.tell_again(forward)
         elif model not in self._equalized:
             # Rank 0 may have been the only one to load the weights, and scattered them over its
             # mesh. A method begins with rank 0's anyway, but a frozen model gets none.
@@ -254,21 +326,30 @@ class HostSharding:
             plain = {name: x for name, x in shards.items() if type(x) is torch.Tensor}
             equalize_among(self._replicas, plain)
 
-    def _begin_method(self, forward: Forward) -> None:
-        model = forward.module
+    def _before_closure(self, optimizer: torch.optim.Optimizer) -> None:
+        held = {id(param) for group in optimizer.param_groups for param in group["params"]}
+        for model in list(self._roots):
+            if hook_of(model) is None and not held.isdisjoint(map(id, model.parameters())):
+                self._begin_method(model)
+
+    def _begin_method(self, model: nn.Module) -> bool:
+        """Returns whether the model has an optimizer, and so has got the method. Blocks."""
         self._equalized.add(model)
         reshard(model)
+        is_older = isinstance(model, self._fsdp.FullyShardedDataParallel)
         for name, param in model.named_parameters():
-            is_plain = self._is_ours(param) and type(local_shard(param)) is torch.Tensor
+            is_plain = type(local_shard(param).detach()) is torch.Tensor
+            is_plain = is_plain and (is_older or self._is_ours(param))
             if param.requires_grad and not is_plain:
                 self._give_up(f"its trained parameter {name!r} is no plain shard")
             if accumulation_hooks(param):
                 self._give_up("it takes its steps during the backward pass")
         replicas = dist.get_process_group_ranks(self._replicas)
         shards = LocalShards(model, replicas, self._own_host, self._divisor or self._num_shards)
-        if optimizers_of(shards):
-            begin_hook(shards)
-            observer.tell_again(forward)
+        if not optimizers_of(shards):
+            return False
+        begin_hook(shards)
+        return True
 
     def _on_backward(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if inside_backward():
@@ -342,12 +423,11 @@ def _device_type(mesh: Any) -> str:
     return "cpu" if accelerator is None else accelerator.type
 
 
-def _is_data_parallel(options: dict[str, Any], params: list[nn.Parameter]) -> bool:
-    """Whether a call of `fully_shard` shards whole parameters over all ranks."""
-    mesh = options.get("mesh")
+def _is_data_parallel(mesh: Any, dims: Any, params: Iterable[nn.Parameter]) -> bool:
+    """Whether FSDP would shard whole parameters over all ranks, given its `dp_mesh_dims`."""
     if mesh is not None and mesh.size() != size():
         return False
-    if mesh is not None and (dims := options.get("dp_mesh_dims")) is not None:
+    if mesh is not None and dims is not None:
         names = (*dims.shard_names, *dims.replicate_names)
         if math.prod(mesh.size(mesh.mesh_dim_names.index(name)) for name in names) != size():
             return False

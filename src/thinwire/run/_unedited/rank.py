@@ -601,9 +601,8 @@ class _Watch:
         raise InputError(
             f"{self._program.name} {when} without reaching a place where {self._spec.name} can "
             f"act. {_SHARE}. `thinwire run` needs a training by Transformers' Trainer, Lightning, "
-            "Accelerate, Fabric, DistributedDataParallel or fully_shard. The older FSDP and "
-            "DeepSpeed run only without --method. A plain loop gets the method by these "
-            "three lines:\n"
+            "Accelerate, Fabric or DistributedDataParallel. FSDP and DeepSpeed run best without "
+            "--method. A plain loop gets the method by these three lines:\n"
             "  import thinwire as tw\n"
             f"  model, optimizer = tw.distribute(model, optimizer, {arguments})\n"
             "  tw.finish()  # after the loop\n"
