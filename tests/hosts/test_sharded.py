@@ -257,6 +257,29 @@ def test_an_evaluation_has_the_mean_and_a_second_optimizer_gets_the_method(run):
     joiner.ends_with(0)
 
 
+CLOSURES = """
+choose("ssgd")
+net = shard(Net())
+optimizer = torch.optim.SGD(net.parameters(), 0.1)
+data = torch.randn(96, 16)
+sampler = torch.utils.data.DistributedSampler(data)
+for x in torch.utils.data.DataLoader(data, 4, sampler=sampler):
+    assert len(x) == 4
+    optimizer.zero_grad()
+    optimizer.step(lambda: net(x).square().mean().backward())
+both = [None, None]
+dist.all_gather_object(both, net.gain.to_local().item())
+assert both[0] == both[1] != 1 and running[0].steps == 12
+"""
+
+
+def test_the_first_step_of_a_closure_is_the_methods_too(run):
+    first, joiner = run(CLOSURES)
+    first.ends_with(0, "each host holds the whole model")
+    joiner.ends_with(0)
+    assert "starts again" not in first.output
+
+
 BY_HAND = """
 net = shard(Net())
 for _ in range(12):
@@ -305,11 +328,33 @@ def test_what_a_host_cannot_train_alone_starts_again_with_its_own_sharding(run, 
     assert "on this link" in first.output
 
 
+LARGE = """
+net = torch.nn.Sequential(*(torch.nn.Linear(1024, 1024) for _ in range(6)))
+for part in (*net, net):
+    fully_shard(part, mesh=mesh)
+optimizer = torch.optim.AdamW(net.parameters())
+for _ in range(3):
+    net(torch.ones(1, 1024, device=device)).sum().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+print("a mesh of", net[0].weight.device_mesh.size())
+"""
+
+
+@pytest.mark.device(standin="4090,4090:1:190")
+def test_the_smallest_gpu_decides(run):
+    first, joiner = run(LARGE, env=({"CUDA_VISIBLE_DEVICES": "0"}, {"CUDA_VISIBLE_DEVICES": "1"}))
+    first.ends_with(0, "a mesh of 2")
+    joiner.ends_with(0)
+    first.wait_for("starts again, .* the whole model leaves only .* of rank 1's 199 MB free")
+
+
 @pytest.mark.parametrize(
     ("prelude", "options", "ranks", "line"),
     [
         ("", ["--keep-sharding"], (1, 1), "at least 8.38 kB in each step, which takes 8.38 ms"),
         ("_sharding.time_group = lambda: 1e10", [], (1, 1), "weights if a host is lost\n"),
+        ("", ["--method", "ssgd"], (1, 1), OWN_SHARDING),
         ("", [], (2, 1), "the hosts have 2 and 1 ranks"),
         (
             "both = dist.init_device_mesh('cpu', (1, 2), mesh_dim_names=('dp_shard', 'cp'))",
@@ -318,7 +363,7 @@ def test_what_a_host_cannot_train_alone_starts_again_with_its_own_sharding(run, 
             OWN_SHARDING,
         ),
     ],
-    ids=["flag", "fast link", "unequal hosts", "context parallelism"],
+    ids=["flag", "fast link", "ssgd", "unequal hosts", "context parallelism"],
 )
 def test_the_scripts_own_sharding_stays(run, prelude, options, ranks, line):
     first, joiner = run(prelude + TRAINS, *options, ranks=ranks)

@@ -35,6 +35,7 @@ from thinwire._base.parts import Parts
 from thinwire._base.torch_internals import inside_join, tree_leaves, tree_map_only
 from thinwire.collectives._backend import estimates
 from thinwire.loop.base._place import rank, size
+from thinwire.loop.base._shards import LocalShards
 from thinwire.loop.base._wrappers import group_of
 from thinwire.loop.batches._balancer import Balancer, Policy
 from thinwire.loop.batches._coupling import loss_obstacle
@@ -286,7 +287,7 @@ class UnequalBatches:
 
     def on_start(self) -> None:
         """A method has begun to train some model."""
-        if not open_hooks:
+        if all(isinstance(hook.model, LocalShards) for hook in open_hooks):  # or there is none
             self._feed.stop_guessing()
             self.trial.end()
             self._say_if_asked("no optimizer trains a model in DistributedDataParallel")

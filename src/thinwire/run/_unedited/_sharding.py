@@ -31,6 +31,7 @@ from typing import Any, NoReturn
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.device_mesh import DeviceMesh
 
 from thinwire._base.devices import spare_memory
 from thinwire._base.fibers import inside_backward
@@ -78,6 +79,7 @@ _FIRST_STEPS = 8
 """Those whose memory counts. By then `auto` has chosen, and its method has all its buffers."""
 
 _STOP = "_thinwire_stop_listening"
+_SHARDS = "_thinwire_shards"
 
 _MODEL_PARALLEL = re.compile(r"(?i)(?<![a-z])([ctpes]p|tensor|context|pipe\w*|expert|sequence)\b")
 """The names of a mesh's dimensions along which the ranks don't have samples of their own."""
@@ -298,7 +300,7 @@ class HostSharding:
         if kind not in self._meshes:
             names = getattr(mesh, "mesh_dim_names", None) or ("dp_shard",)
             ranks = torch.tensor(self._hosts, device="cpu")
-            whole = dist.DeviceMesh(kind, ranks, mesh_dim_names=("hosts", names[-1]))
+            whole = DeviceMesh(kind, ranks, mesh_dim_names=("hosts", names[-1]))
             self._meshes[kind] = whole[names[-1]]
             self._replicas = whole.get_group("hosts")
         return self._meshes[kind]
@@ -348,6 +350,7 @@ class HostSharding:
         shards = LocalShards(model, replicas, self._own_host, self._divisor or self._num_shards)
         if not optimizers_of(shards):
             return False
+        vars(model)[_SHARDS] = shards  # a rescue may need them after the method's end
         begin_hook(shards)
         return True
 
