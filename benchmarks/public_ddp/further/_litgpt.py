@@ -30,11 +30,14 @@ def text_and_gpt(folder: Path, num_samples: int) -> None:
         lines = (folder / f"{source}.jsonl").read_text("utf-8").splitlines()[:count]
         rows = [{"instruction": "", "output": json.loads(line)["text"]} for line in lines]
         (folder / f"json/{target}.json").write_text(json.dumps(rows), "utf-8")
+    optimizer = {"class_path": "torch.optim.AdamW", "init_args": {"lr": 0.005}}
+    (folder / "optimizer.yaml").write_text(json.dumps({"optimizer": optimizer}), "utf-8")
     (model := folder / "gpt").mkdir()
     (model / "model_config.yaml").write_text(json.dumps(_CONFIG), "utf-8")
     vocabulary = {chr(code): code for code in range(128)}
     tokenizers.Tokenizer(tokenizers.models.BPE(vocabulary, [])).save(str(model / "tokenizer.json"))
-    (model / "tokenizer_config.json").write_text(json.dumps({"eos_token": "\x03"}), "utf-8")
+    settings = {"eos_token": "\x03", "tokenizer_class": "PreTrainedTokenizerFast"}
+    (model / "tokenizer_config.json").write_text(json.dumps(settings), "utf-8")
     torch.manual_seed(0)
     width = _CONFIG["n_embd"]
     layers = {
@@ -62,10 +65,10 @@ CASE = Case(
         repository="",
         commit="0.5.13",
         command="-m litgpt finetune_full {data}/gpt --devices 2 --out_dir out --precision 32-true "
-        "--data JSON --data.json_path {data}/json --data.prompt_style default "
+        "--data JSON --data.json_path {data}/json --data.prompt_style phi-1 "
         "--data.num_workers 0 --train.epochs {epochs} --train.micro_batch_size {batch} "
         "--train.global_batch_size 16 --train.lr_warmup_steps 10 --train.save_interval 50 "
-        "--train.log_interval 10 --optimizer AdamW --optimizer.lr 0.005",
+        "--train.log_interval 10 --config {data}/optimizer.yaml",
         write_data=text_and_gpt,
         batch=8,
     ),

@@ -23,7 +23,8 @@ def score(file: str) -> Any:
     model = GPT(Config.from_file("data/gpt/model_config.yaml"))
     model.load_state_dict(torch.load(file, map_location="cpu")["model"])
     lines = Path("data/held_out.jsonl").read_text("utf-8").splitlines()
-    rows = [torch.tensor(list(json.loads(x)["text"].encode("ascii", "ignore"))) for x in lines]
+    texts = ("\n\nAnswer:" + json.loads(line)["text"] for line in lines)  # the prompt of phi-1
+    rows = [torch.tensor(list(text.encode("ascii", "ignore"))) for text in texts]
     labels = torch.nn.utils.rnn.pad_sequence(rows, True, -100)
     logits = model.eval()(labels.clamp(min=0))[:, :-1]
     return torch.nn.functional.cross_entropy(logits.flatten(0, 1), labels[:, 1:].flatten())
