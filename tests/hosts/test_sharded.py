@@ -185,6 +185,16 @@ def test_each_way_to_save_gives_the_mean_of_the_hosts(run, num_ranks):
         assert "starts again" not in first.output
 
 
+def test_a_joiner_gets_the_checkpoint_that_lightning_would_open_natively(pc):
+    first, joiner = pc("first", torch=True), pc("joiner", torch=True)
+    torch.save(torch.ones(500_000), first.folder / "last.ckpt")
+    reads = "assert torch.PyTorchFileReader('last' + '.ck' + 'pt').has_record('data.pkl')"
+    first.write({"train.py": COMMON + reads + TRAINS, "network.py": NETWORK})
+    joiner.join(first.host("train.py"))
+    first.ends_with(0, "a mesh of 1")
+    joiner.ends_with(0)
+
+
 @pytest.mark.device(standin="4090,4090,4090,4090")
 def test_two_gpus_on_each_host_save_the_mean(run):
     env = {"CUDA_VISIBLE_DEVICES": "0,1"}, {"CUDA_VISIBLE_DEVICES": "2,3"}

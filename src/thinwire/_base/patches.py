@@ -426,6 +426,7 @@ register(
     Row("subprocess.Popen", "__init__", _OF_COMMAND),
     Row("torch.jit", "load", _FETCHED, "skip"),
     Row("torch", "from_file", _FETCHED, "skip"),
+    Row("torch.PyTorchFileReader", "__init__", _FETCHED, "skip"),
     Row("safetensors", "safe_open", _FETCHED, "skip"),
     Row("cv2", "imread", _FETCHED, "skip"),
     Row("multiprocessing.spawn", "get_preparation_data", "to follow a spawned worker's files"),

@@ -71,6 +71,8 @@ class Fallback:
                 "If the first start's files are in the way, remove them and pass --parts equal, "
                 "which starts it only once"
             )
+        if self.level is Level.OWN_SHARDING:
+            return f"This was the script's second start, with its own sharding, after: {reason}"
         if self.level is Level.NO_METHOD:
             return f"It ran without a method, since it had failed with one before: {reason}"
         return ""

@@ -132,6 +132,8 @@ class OneFolder:
             undo.callback(substitute(f"os.path.{name}", getattr(genericpath, name)))
         undo.callback(observer.open.listen(Listener.ONE_DISK, self._open))
         undo.callback(patch("subprocess.Popen.__init__", self._start_program))
+        reads = functools.partial(self._call, (None, "read"))  # as Lightning does under FSDP
+        undo.callback(patch("torch.PyTorchFileReader.__init__", reads))
         when_imported("safetensors", self._patch_safetensors)
         self._patch_later("multiprocessing.spawn.get_preparation_data", self._prepare_worker)
         self._patch_later("multiprocessing.util.spawnv_passfds", self._start_fork_server)
