@@ -15,7 +15,6 @@ from typing import Any
 import torch
 
 from thinwire._base.fibers import inside_backward
-from thinwire._base.patching import patch, patch_everywhere
 from thinwire._base.torch_internals import local_shard
 from thinwire.loop.base._shards import LocalShards
 from thinwire.loop.core._loop import Loop
@@ -157,11 +156,11 @@ def show_mean_to_files(shards: LocalShards, sharing: Sharing, undo: contextlib.E
             sharing.before_saving("model")
         return plain(tensor, *args, **kwargs)
 
-    def save(_: str, plain: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    def save(plain: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if sharing.may_ask and (reason := sharing.show_for_file()):
             sharing.warn_of_own("saves its own model", reason)
         return plain(*args, **kwargs)
 
     fit_planners(KEY)
-    undo.callback(patch("torch.distributed.tensor.DTensor.full_tensor", gather))
-    undo.callback(patch_everywhere("torch.distributed.checkpoint", ["save", "async_save"], save))
+    undo.callback(observer.gathering.listen(Listener.SHARDS, gather))
+    undo.callback(observer.write_shards.listen(Listener.SHARDS, save))

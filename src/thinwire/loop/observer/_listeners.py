@@ -187,6 +187,7 @@ LOAD = (
 OPEN = (Listener.ONE_DISK, Listener.LAUNCHER)
 # For STOPPING, a file counts as saved when it has been written.
 WRITE = (Listener.LAUNCHER, Listener.STOPPING, Listener.UNEQUAL, Listener.FILES, Listener.RECORD)
+SHARDS = (Listener.HOOKING, Listener.SHARDS)  # sharding a model, gathering it, and saving shards
 WRAPPING = (
     Listener.START,
     Listener.ONE_DISK,

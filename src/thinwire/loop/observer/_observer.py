@@ -102,6 +102,9 @@ class Observer:
         open: around Python's `open`, whoever calls it, in any thread.
         write: around the writing of a file, with the writer's arguments and the file's name.
             Ctrl-C and SIGTERM wait until it has ended.
+        write_shards: around `save` and `async_save` of torch.distributed.checkpoint.
+        gathering: around a DTensor's `full_tensor`.
+        sharding: around FSDP2's `fully_shard`. A listener has FSDP imported.
         wrapping: around DDP's constructor.
         new_parameters: around an optimizer's `add_param_group`, which its constructor calls too.
         end: around `destroy_process_group`.
@@ -156,6 +159,9 @@ class Observer:
         self.write = Event[AroundWrite](
             order.WRITE, self._watch_writers, by_name=True, in_captures=True
         )
+        self.write_shards = _around_imported("torch.distributed.checkpoint", "save async_save")
+        self.gathering = _around(order.SHARDS, "torch.distributed.tensor.DTensor.full_tensor")
+        self.sharding = _around_imported("torch.distributed.fsdp", "fully_shard")
         self.wrapping = _around(order.WRAPPING, f"{_DDP}.__init__")
         self.new_parameters = _around(order.NEW_PARAMETERS, "torch.optim.Optimizer.add_param_group")
         self.end = _distributed(order.END, "destroy_process_group")
@@ -342,6 +348,18 @@ class Observer:
 
 def _around(listeners: Sequence[Listener], target: str, owner: Any = None) -> Event[Around]:
     return Event[Around](listeners, lambda event: wrap(target, event.around, on=owner))
+
+
+def _around_imported(module: str, names: str) -> Event[Around]:
+    """Around functions for sharded models, which scripts may import by name."""
+
+    def attach(event: Event[Around]) -> Undo:
+        def wrapper(_: str, plain: Any, /, *args: Any, **kwargs: Any) -> Any:
+            return event.around(plain, *args, **kwargs)
+
+        return patch_everywhere(module, names.split(), wrapper)
+
+    return Event(order.SHARDS, attach, by_name=True)
 
 
 def _around_readers(listeners: Sequence[Listener], targets: Sequence[str]) -> Event[Around]:

@@ -37,7 +37,7 @@ from thinwire._base.devices import spare_memory
 from thinwire._base.fibers import inside_backward
 from thinwire._base.importing import when_imported
 from thinwire._base.observing import tell
-from thinwire._base.patching import patch, patch_everywhere
+from thinwire._base.patching import patch
 from thinwire._base.torch_internals import SPMD_TYPE, accumulation_hooks, local_shard
 from thinwire.errors import InputError
 from thinwire.loop import rank, size
@@ -138,13 +138,13 @@ class HostSharding:
             self._wrap,
             on=fsdp.FullyShardedDataParallel,
         )
-        patch_everywhere("torch.distributed.fsdp", ["fully_shard"], self._fully_shard)
+        observer.sharding.listen(Listener.HOOKING, self._fully_shard)
         target = "torch.distributed.fsdp.FSDPModule.set_gradient_divide_factor"
         patch(target, self._set_divisor, on=fsdp.FSDPModule)
 
     # Sharding.
 
-    def _fully_shard(self, _: str, plain: Any, module: Any, **options: Any) -> Any:
+    def _fully_shard(self, plain: Any, module: Any, **options: Any) -> Any:
         modules = [module] if isinstance(module, nn.Module) else list(module)
         params = {id(param): param for part in modules for param in part.parameters()}.values()
         new = [param for param in params if not self._is_ours(param)]
