@@ -33,7 +33,7 @@ from thinwire.loop.interface import running
 from thinwire.run._unedited import _sharding, restart
 restart._FIRST_SECONDS = 600.0  # on a busy machine
 host = int(os.environ["GROUP_RANK"])
-_sharding.host_id = lambda: str(host)
+_sharding.loopback_id = lambda: str(host)
 _sharding.time_group = lambda: 1e6
 _sharding.memory_facts = lambda: (9 << 30, 8 << 30)
 def choose(method, advise=_chooser.advise):

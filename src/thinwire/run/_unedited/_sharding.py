@@ -38,6 +38,7 @@ from thinwire._base.fibers import inside_backward
 from thinwire._base.importing import when_imported
 from thinwire._base.observing import tell
 from thinwire._base.patching import patch
+from thinwire._base.system.interfaces import loopback_id
 from thinwire._base.torch_internals import SPMD_TYPE, accumulation_hooks, local_shard
 from thinwire.errors import InputError
 from thinwire.loop import rank, size
@@ -63,14 +64,13 @@ from thinwire.run._unedited._mailbox import Mailbox
 from thinwire.run._unedited.restart import Restart, request_restart
 from thinwire.run.split.unedited import is_language_model
 from thinwire.units import format_size, format_time
-from thinwire.wire._address import host_id
 
 KEEP_SHARDING = "To shard the model over all hosts, as the script does, pass --keep-sharding"
 
-_FAST_FOR_CPUS = 1.5e9 / 8
+_FAST_FOR_CPUS = 500e6 / 8
 _FAST_FOR_GPUS = 20e9 / 8
-"""Bytes a second from which a link is fast. For CPUs, that is any link above gigabit Ethernet. A
-GPU's step takes about 1 ns for each weight, and FSDP sends about 3 bytes for each."""
+"""Bytes a second from which a link is fast. A GPU's step takes about 1 ns for each weight, and
+FSDP sends about 3 bytes for each. A CPU's step takes some 40 times as long."""
 
 _FREE_SHARE = 1 / 3
 """Of the memory. Later steps may have longer samples, and an evaluation or a save needs some."""
@@ -240,7 +240,7 @@ class HostSharding:
             return
         if not dist.is_initialized():
             dist.init_process_group()  # as `fully_shard` would
-        places = share((os.environ.get("GROUP_RANK"), host_id()[-64:]))
+        places = share((os.environ.get("GROUP_RANK"), loopback_id()))
         groups = [group for group, _ in places]
         self._hosts = [[r for r, x in enumerate(groups) if x == group] for group in Counter(groups)]
         if self._is_named and len(self._hosts) == 1:  # to try it out on one machine
