@@ -8,6 +8,7 @@ from thinwire.loop._left_out import LeftOut
 from thinwire.loop.base._control import Control
 from thinwire.loop.base._generators import Generators
 from thinwire.loop.base._optimizer import optimized
+from thinwire.loop.base._shards import LocalShards
 from thinwire.loop.base._wrappers import (
     alive,
     ddp_in,
@@ -71,13 +72,21 @@ from thinwire.loop.hooks._fallback import (
     check_wrapper,
     keep_exact,
 )
-from thinwire.loop.hooks._group import end_with_one_model, equalize_by_group, group_rank, share
+from thinwire.loop.hooks._group import (
+    end_with_one_model,
+    equalize_among,
+    equalize_by_group,
+    group_rank,
+    share,
+    time_group,
+)
 from thinwire.loop.hooks._muted import LoopHook
+from thinwire.loop.hooks._sharded import reshard
 from thinwire.loop.hooks._waits import REMEDIES, between_rounds
 from thinwire.loop.observer._calls import Collective, Forward, may_train
 from thinwire.loop.observer._listeners import Listener
 from thinwire.loop.observer._observer import observer
-from thinwire.loop.observer._steps import OptimizerPatch, route_kept_steps
+from thinwire.loop.observer._steps import OptimizerPatch, before_closure, route_kept_steps
 from thinwire.loop.pacing import Pacer, schedulers_of
 from thinwire.loop.public import begin_loops, choose_method, end_loops
 from thinwire.loop.record._cost import ForwardCost, charging_backward
@@ -113,6 +122,7 @@ __all__ = [
     "Journal",
     "LeftOut",
     "Listener",
+    "LocalShards",
     "Loop",
     "LoopHook",
     "Obstacle",
@@ -134,6 +144,7 @@ __all__ = [
     "asked",
     "at_exit",
     "batch_indices",
+    "before_closure",
     "begin_loops",
     "between_rounds",
     "charging_backward",
@@ -147,6 +158,7 @@ __all__ = [
     "ddp_in",
     "end_loops",
     "end_with_one_model",
+    "equalize_among",
     "equalize_by_group",
     "gather_parts",
     "group_rank",
@@ -175,6 +187,7 @@ __all__ = [
     "readable_files",
     "refresh_scaled_steps",
     "release_frozen",
+    "reshard",
     "route_kept_steps",
     "route_steps",
     "running",
@@ -189,6 +202,7 @@ __all__ = [
     "tell_epoch",
     "tell_of_equal_steps",
     "tell_schedule",
+    "time_group",
     "unless_stale",
     "unwrapped",
     "warn_of_unequal",

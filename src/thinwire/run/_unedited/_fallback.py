@@ -15,6 +15,8 @@ class Level(enum.Enum):
     """The same, and rank 0 alone runs it until it starts its workers; see `_workers.py`."""
     EQUAL_BATCHES = "equal batches"
     """The ranks' batches stay equal, whatever `--parts` says."""
+    OWN_SHARDING = "own sharding"
+    """The script's FSDP shards its model over all hosts; see `_sharding.py`."""
     NO_METHOD = "no method"
     """The script trains as under torchrun. The backend, the files and the seeds stay."""
     CAPTURED_STEP = "captured step"
@@ -42,6 +44,11 @@ class Fallback:
                 "unequal batches have failed, so the script starts again with equal ones: "
                 f"{self.reason}. To begin with those, pass --parts equal"
             )
+        if self.level is Level.OWN_SHARDING:
+            return (
+                "the script starts again, and shards its model over all hosts: "
+                f"{self.reason.rstrip('. ')}. To begin so, pass --keep-sharding"
+            )
         if self.level is Level.NO_METHOD:
             return (
                 "the script has failed in its first steps, so it starts again, and trains as under "
@@ -64,6 +71,8 @@ class Fallback:
                 "If the first start's files are in the way, remove them and pass --parts equal, "
                 "which starts it only once"
             )
+        if self.level is Level.OWN_SHARDING:
+            return f"This was the script's second start, with its own sharding, after: {reason}"
         if self.level is Level.NO_METHOD:
             return f"It ran without a method, since it had failed with one before: {reason}"
         return ""
