@@ -59,7 +59,7 @@ class Run(NamedTuple):
         exchange: the steps that a full exchange of the gradients takes.
         bits: of each weight in every round, and no step waits; 0 leaves both to the method.
         split: the ranks' batches, as in "3:1".
-        keeps_memory: False turns `scale_beta2` off.
+        keeps_memory: `scale_beta2`. The large model gets it only where the rule adds it.
     """
 
     size: str = "large"
@@ -100,7 +100,8 @@ def train(run: Run) -> Row:
     job = job_for(work, run.method, run.exchange, run.seed)
     job = replace(job, train=replace(job.train, split=run.split))
     if run.method != "ssgd":
-        given = {} if run.keeps_memory else {"scale_beta2": False}
+        is_given = run.size == "small" or not run.keeps_memory
+        given = {"scale_beta2": run.keeps_memory} if is_given else {}
         given |= {"pace": "equal"} if run.method == "continuous" else {}
         rate = kind_of_task(task, run.optimizer.lower(), lr).rate
         facts = Facts(ranks=run.ranks, steps=STEPS, rate=rate, beta2=run.beta2, given=given)

@@ -144,7 +144,7 @@ def test_it_is_off_for_a_class_a_papers_form_and_an_older_checkpoint(name):
 @pytest.mark.parametrize("name", [name for name, kind in LOCAL.items() if kind in RULES])
 def test_a_bare_name_gets_it_only_for_a_short_memory(name):
     kind = LOCAL[name]
-    short, long = (fitted(kind, Facts(ranks=2, beta2=beta2)) for beta2 in (0.99, 0.999))
+    short, long = (fitted(kind, Facts(ranks=2, beta2=beta2)) for beta2 in (0.98, 0.99))
     assert (short.scale_beta2, long.scale_beta2) == (True, False)
     assert method_from_repr(repr(short), [kind]) == short
 

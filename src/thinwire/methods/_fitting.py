@@ -47,8 +47,8 @@ _LONGEST_ROUND = 20
 _HIGH_RATE = 0.1
 """Above this `Facts.rate`, a transformer is near the highest learning rate that it bears."""
 
-_LONG_MEMORY = 0.999
-"""Torch's default for β₂. A second moment with so long a memory has samples enough."""
+_LONG_MEMORY = 0.99
+"""From this β₂ on, a second moment has samples enough: see benchmarks/choosing/transformer.py."""
 
 _SLOW_SECONDS = 0.1
 """A dense exchange that is shorter than this holds a rank up for only a few steps of a fast GPU."""
