@@ -91,7 +91,7 @@ def _situations() -> str:
         "| you have | type | speed-up over one PC |",
         "|---|---|---|",
         "| a DDP script, and two similar PCs on a slow link | `thinwire run --hosts 2 train.py` | "
-        f"**{equal}** for [distilgpt2 and ResNet-18]({REAL_MODELS}) |",
+        f"**{equal}** for [GPT-2s and ResNet-18]({REAL_MODELS}) |",
         "| a DDP script, and four PCs on slow links | `thinwire run --hosts 4 train.py` | "
         "**1.4 to 2.8** for [a small model with tuned rates](docs/expect.md#thinwire-run), "
         "whose steps sleep in place of a GPU |",

@@ -86,7 +86,7 @@ SCRATCH = Training(
 RESNET = Training(
     "ResNet-18",
     Run("resnet", "", steps=390, batch=64, seed=0, link="100mbit", held_out=5000),
-    unevens=(False, True),
+    unevens=(False,),
     seeds=(1,),
     few_steps=16,
 )

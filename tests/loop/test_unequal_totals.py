@@ -15,6 +15,8 @@ import thinwire as tw
 from thinwire._base import log
 from thinwire.loop.batches import _numbers
 from thinwire.loop.batches._numbers import NumberWatch
+from thinwire.loop.batches._totals import Batch, Kind, Number, Totals
+from thinwire.loop.batches._uses import uses_of
 from thinwire.loop.core._division import Cause
 
 pytestmark = [pytest.mark.distributed, pytest.mark.usefixtures("on_hosts")]
@@ -241,6 +243,17 @@ exec("def call(x): return x.sum().item()", names)
 def test_code_that_a_compiler_has_generated_is_not_watched(tmp_path):
     """A copy of its numbers would lie in the pool of a CUDA graph, which torch refuses."""
     assert outcome(tmp_path, "names['call'](good)", before=GENERATED)[0] == "shares"
+
+
+@pytest.mark.parametrize(("size", "is_obstacle"), [(1, False), (4, True)])
+def test_a_pair_for_each_step_is_no_total_of_batches_of_one_sample(size, is_obstacle):
+    """Beside four samples, eight values may be two for each."""
+    batches = [Batch(position, size, 1.0) for position in range(6)]
+    values = [(position, 2.0 * size, 2.0 * size) for position in range(6)]
+    numbers = {"train.py:.history#values": Number(Kind.VALUES, False, uses_of("", None), values)}
+    totals = Totals()
+    totals.add([(batches, numbers)] * 2)
+    assert (totals.obstacle(is_untried=True) is not None) == is_obstacle
 
 
 def test_steady_steps_are_not_watched(tmp_path, monkeypatch):

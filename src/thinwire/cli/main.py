@@ -54,7 +54,7 @@ def _empty_app() -> typer.Typer:
         help=ADVICE,
         epilog="To look around, run `thinwire demo run` or `thinwire demo`: they need no network, "
         "no GPU and no data. "
-        "No real GPU has run thinwire, so check yours with `thinwire doctor --share`. "
+        "thinwire is hardly tried on real GPUs, so check yours with `thinwire doctor --share`. "
         "Paths that begin with docs/, examples/ or benchmarks/ are in thinwire's repository, which "
         "pip doesn't install.",
     )

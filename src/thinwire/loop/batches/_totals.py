@@ -189,7 +189,9 @@ def _grows(
 ) -> bool:
     amounts, sizes = number.amounts, number.sizes
     if number.factor:
-        if number.kind is Kind.VALUES and number.factor == 1 and sizes.max() > 1:
+        if number.kind is Kind.VALUES and sizes.max() == 1:
+            return False  # an entry for each step, such as a pair of the step and its loss
+        if number.kind is Kind.VALUES and number.factor == 1:
             return True  # a value for each sample
         is_true_length = number.factor == 1 and not number.uses.is_scaled
         is_shown = np.ptp(sizes) > 0 or (is_untried and number.is_whole and number.factor % 1 == 0)
