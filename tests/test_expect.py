@@ -79,7 +79,7 @@ def claims_on_the_speed_of_run() -> list[str]:
         f"equal, it is {equal:.1f} times",
         f"half the speed, it is {uneven:.1f} times",
         f"{span(others_links, 0)} Mbit/s, and train many",
-        f"{span(whole, 1)} times as fast as the faster one",
+        f"{span(whole, 1)} times as fast as one of them",
         f"{sooner_than('DDP', 0)} times as soon as DDP",
         f"{sooner_than('fastest host alone', 1)} times as soon as the fastest",
     ]
