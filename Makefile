@@ -57,11 +57,11 @@ help: ## this list
 
 install: $(RUNTIME) ## the library and .venv/bin/thinwire, without development tools
 
-demo: $(RUNTIME) ## train a DDP script on a slow link and uneven hosts, in under three minutes
-	$(BIN)/thinwire demo run $(ARGS)
+demo: $(RUNTIME) ## train a DDP script on two hosts with a slow link, in under three minutes
+	$(BIN)/thinwire demo $(ARGS)
 
 demo-share: $(RUNTIME) ## train one script under python and under thinwire share, in under three minutes
-	$(BIN)/thinwire demo $(ARGS)
+	$(BIN)/thinwire demo share $(ARGS)
 
 compare: $(RUNTIME) ## compare training methods on a simulated cluster; ARGS="--cluster two-sites" changes it
 	$(BIN)/thinwire compare $(ARGS)

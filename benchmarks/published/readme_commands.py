@@ -1,6 +1,6 @@
 """Runs the README's commands as typed, and stores their seconds and last lines.
 
-    sudo python benchmarks/published/readme_commands.py --bin WHEEL_ENV/bin     about 15 minutes
+    sudo python benchmarks/published/readme_commands.py --bin WHEEL_ENV/bin     about 25 minutes
     sudo python benchmarks/published/readme_commands.py --again examples/       about 2 minutes
 
 They run in a folder with examples/ and the files of `thinwire reproduce --examples`. A command that
@@ -37,7 +37,8 @@ from thinwire._base.allocator import variables_to_keep_memory
 
 RESULTS = ROOT / "benchmarks/results/readme_commands.jsonl"
 LAST_LINES = 30
-DEMO, NUM_DEMOS = "thinwire demo run", 3
+DEMOS = ("thinwire demo", "thinwire demo --uneven")
+NUM_DEMOS = 3
 INVITATION = re.compile(r"(?<=thinwire join )(tw\S{6})\S+")
 """Only its beginning is stored."""
 
@@ -81,7 +82,7 @@ def run(command: str, folder: Path, env: dict[str, str]) -> Row:
     if not joiner:  # the picture of both terminals also needs their first lines
         lines = lines[-LAST_LINES:]
     result = measured_code() | {"seconds": seconds, "lines": lines} | joiner
-    if command == DEMO:
+    if command in DEMOS:
         files = max(folder.glob("runs/demo-*")).glob("*-losses.json")
         losses = {file.name.partition("-")[0]: json.loads(file.read_bytes()) for file in files}
         result["evaluations"] = {stem: losses[stem]["evaluations"] for stem in sorted(losses)}
@@ -104,7 +105,7 @@ def main() -> None:
     parser.add_argument("--again", metavar="TEXT", help="repeat only the commands that contain it")
     options = parser.parse_args()
     rows = StoredRows(options.out)
-    chosen = commands()
+    chosen = list(dict.fromkeys([*commands(), *DEMOS]))
     if options.again:
         chosen = [command for command in chosen if options.again in command]
         rows.discard(lambda settings: settings["command"] in chosen)
@@ -117,8 +118,9 @@ def main() -> None:
         for command in chosen:
             result = rows.get({"command": command}, functools.partial(run, command, folder, env))
             print(f"{result['seconds']:4} s  {command}", flush=True)
-        while DEMO in chosen and len(rows.of_latest_code({"command": DEMO})) < NUM_DEMOS:
-            rows.add({"command": DEMO}, run(DEMO, folder, env))
+        for demo in DEMOS:
+            while demo in chosen and len(rows.of_latest_code({"command": demo})) < NUM_DEMOS:
+                rows.add({"command": demo}, run(demo, folder, env))
 
 
 if __name__ == "__main__":

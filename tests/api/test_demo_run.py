@@ -1,4 +1,4 @@
-"""The parts of `thinwire demo run`. tests/hosts/test_demo_run_command.py runs the whole of it."""
+"""The parts of `thinwire demo`. tests/hosts/test_demo_run_command.py runs the whole of it."""
 
 import os
 import socket
@@ -53,7 +53,7 @@ def demo(tmp_path):
         default=row("default", 2, 3, 5, last_loss=2.02),
         named=[row("ashl", 3, 5, 7)],
         failed=[],
-        setting=fit_setting(6, 0.1, 1000),
+        setting=replace(fit_setting(6, 0.1, 1000), is_uneven=True),
         folder=tmp_path,
     )
 

@@ -1,6 +1,5 @@
 """`share --devices`: joiners on the first host's own further cards."""
 
-import inspect
 import json
 import os
 import re
@@ -16,7 +15,6 @@ from pcs import ENGINE, survivors
 from simulated_card import needs_card
 
 from thinwire.api import demo
-from thinwire.cli import _sharing
 from thinwire.errors import InputError
 from thinwire.hosts import _cards
 from thinwire.hosts._share.baseline import Baseline
@@ -110,10 +108,6 @@ def test_a_gpu_that_torch_cannot_use_is_explained(
 def test_the_demo_says_which_run_was_faster(tmp_path, seconds, words):
     alone, shared = (demo.Run(command="", seconds=x, test_loss=1, losses=[]) for x in (24, seconds))
     assert words in demo.Demo(alone=alone, shared=shared, setting="", folder=tmp_path).verdict
-
-
-def test_the_demos_help_has_its_default():
-    assert f"Default: {demo.SECONDS:g}." in inspect.getsource(_sharing.demo)
 
 
 def baseline(ignored=None):
@@ -303,9 +297,11 @@ def test_a_joiner_that_fails_says_why_and_the_training_goes_on(pc):
 @pytest.mark.slow
 @pytest.mark.distributed
 def test_the_demo_trains_twice_to_one_loss_and_writes_both_curves(pc):
-    a = pc("a", torch=True).start("demo", "--seconds", "0.1", "--out", "demo", env={CUDA: ""})
+    a = pc("a", torch=True).start(
+        "demo", "share", "--seconds", "0.1", "--out", "demo", env={CUDA: ""}
+    )
     a.ends_with(0, "thinwire share --devices all train.py")
-    assert "`thinwire demo run` shows" in a.output
+    assert "`thinwire demo` shows" in a.output
     alone, shared = (
         json.loads((a.folder / f"demo/{name}-losses.json").read_text())
         for name in ("python", "share")
@@ -318,4 +314,4 @@ def test_the_demo_trains_twice_to_one_loss_and_writes_both_curves(pc):
     assert all(f"computed {100 * part:.0f} %" in page for part in record["parts"].values())
     assert ("share of the work" in page) == bool(record["stretches"])  # the chart's name
     a.write({"mine/train.py": "print()"})
-    a.start("demo", "--out", "mine").ends_with(2, "has another train.py")
+    a.start("demo", "share", "--out", "mine").ends_with(2, "has another train.py")

@@ -1,4 +1,4 @@
-"""`thinwire demo`: one script under `python` and under `share --devices`, both by the clock."""
+"""`thinwire demo share`: one script under `python` and under `share --devices`, by the clock."""
 
 from __future__ import annotations
 
@@ -24,9 +24,6 @@ from thinwire.hosts._cards import Device, all_cards, unused_gpu_line
 from thinwire.units import format_time
 
 SCRIPT = "train.py"
-
-SECONDS = 90.0
-"""Long enough that the start of torch counts little. Both runs end within three minutes."""
 
 _ROWS_A_CORE = 512
 _ROWS_A_CARD = 768
@@ -108,7 +105,7 @@ class Demo:
                 "For your own script, put one of these in place of `python`:",
                 "  thinwire share --devices all train.py   with all GPUs of this PC",
                 "  thinwire share train.py                 and its `join` line on other PCs",
-                "`thinwire demo run` shows a DDP script on a slow link and uneven machines.",
+                "`thinwire demo` shows `run`, which is for a DDP script on a slow link.",
             ]
         )
 

@@ -14,11 +14,11 @@ from thinwire._base.system.kind import refuse_windows
 ADVICE = """\
 Train PyTorch models sooner on slow networks and uneven machines, without changing the script.
 
-* A script for one GPU, to keep its training: `thinwire share --devices all train.py` \
-for more GPUs; `thinwire share train.py` and `thinwire join` for more PCs
-
 * A script for several ranks, on a slow link or uneven machines: \
 `thinwire run --hosts 2 ddp.py`; `--method` takes ASHL, gTop-k, LAGS, OD-SGD, SAPS or another method
+
+* A script for one GPU, to keep its training: `thinwire share --devices all train.py` \
+for more GPUs; `thinwire share train.py` and `thinwire join` for more PCs
 
 * A language model that fits on no machine: `thinwire run --hosts 2 --split train.py`
 
@@ -43,7 +43,7 @@ _WITH_ANY_TORCH = {"share", "join", "demo", "pairs", "report", "doctor"}
 """The verbs that work with the oldest torch that the package admits. `join` asks by its run."""
 
 _PANELS = {
-    "Train": ("share", "run", "join", "demo", "serve", "pairs", "report"),
+    "Train": ("run", "join", "demo", "share", "serve", "pairs", "report"),
     "Published systems: run them, and test their claims": (
         "reproduce",
         "methods",

@@ -1,4 +1,4 @@
-"""The verbs `share`, `demo` and `pairs`."""
+"""The verbs `share` and `pairs`."""
 
 # No postponed annotations: typer would compile and evaluate them four times at each start.
 from collections.abc import Callable
@@ -9,7 +9,6 @@ import click
 import typer
 
 from thinwire._base.collecting import long_lived
-from thinwire._base.printing import say
 from thinwire.cli._programs import AddressOption, PairOption
 from thinwire.errors import InputError
 from thinwire.wire._invitations.address import DEFAULT_PORT, Address
@@ -163,94 +162,6 @@ def _refuse_method(method: str, command: list[str], hosts: int) -> NoReturn:
         "Accelerate. A plain loop needs three more lines; see docs/guides/own_loop.md in "
         "thinwire's repository"
     )
-
-
-_DemoFolder = Annotated[
-    Path | None,
-    typer.Option(help="The folder for the script and the report. Default: a new one in runs."),
-]
-
-
-def add_demos_to(app: typer.Typer) -> None:
-    """Add `demo` and `demo run` to the command line."""
-    group = typer.Typer(invoke_without_command=True, rich_markup_mode="markdown")
-    group.callback()(demo)
-    group.command("run")(demo_run)
-    app.add_typer(group, name="demo")
-
-
-def demo(
-    context: typer.Context,
-    seconds: Annotated[
-        float | None,
-        typer.Option(
-            min=0.1,
-            max=3600,
-            help="How long python trains. share then takes the same steps. In a short run, the "
-            "start of torch hides the speed-up. Default: 90.",
-        ),
-    ] = None,
-    out: _DemoFolder = None,
-) -> None:
-    """See what `share` or `run` does on this PC, in under three minutes and without a download.
-
-        thinwire demo
-
-        thinwire demo run
-
-    `thinwire demo` trains a small script under `python`, and then under `thinwire share --devices`.
-    It prints both times and both losses, and writes a report with both curves. With two GPUs, it
-    uses them. Otherwise each half of the cores stands for a PC.
-
-    `thinwire demo run` shows a DDP script on a slow link and uneven machines.
-    """
-    if context.invoked_subcommand is not None:
-        if seconds is not None or out is not None:
-            raise InputError("put the options after run, as in thinwire demo run --seconds 20")
-        return
-    from thinwire.api.demo import SECONDS, run_demo
-
-    print(f"\n{run_demo(seconds or SECONDS, out, say).summary}")
-
-
-def demo_run(
-    seconds: Annotated[
-        float,
-        typer.Option(
-            min=0.1,
-            max=3600,
-            help="About how long one host trains. The other rows take the same steps. In a "
-            "short training, the first steps hide the speed-up.",
-        ),
-    ] = 40.0,
-    out: _DemoFolder = None,
-    method: Annotated[
-        list[str] | None,
-        typer.Option(
-            help="Add a row for this method, as `thinwire run --method` takes it. With ddp, DDP "
-            "trains to the end. May be repeated, and each row adds its time."
-        ),
-    ] = None,
-) -> None:
-    """See what `run` does on a slow link and uneven machines, on this PC in under three minutes.
-
-        thinwire demo run
-
-        thinwire demo run --method ashl
-
-    One DDP script trains on one host, and then on two hosts under DDP and under
-    `thinwire run`. Each host is one core of this PC. The second is slowed to two thirds, and the
-    link between them has a limited rate. The demo prints each time and held-out loss, and writes a
-    report with their curves. It needs no root, no GPU and no download.
-
-    `thinwire demo` shows `share`, which is for a script for one GPU.
-    """
-    from thinwire.api._demo_run.command import run_demo
-
-    result = run_demo(seconds, out, method or [], say)
-    print(f"\n{result.summary}")
-    if result.failed:
-        raise typer.Exit(1)
 
 
 def pairs(

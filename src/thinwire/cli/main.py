@@ -52,8 +52,7 @@ def _empty_app() -> typer.Typer:
         pretty_exceptions_enable=False,
         context_settings={"help_option_names": ["-h", "--help"]},
         help=ADVICE,
-        epilog="To look around, run `thinwire demo run` or `thinwire demo`: they need no network, "
-        "no GPU and no data. "
+        epilog="To look around, run `thinwire demo`: it needs no network, no GPU and no data. "
         "thinwire is hardly tried on real GPUs, so check yours with `thinwire doctor --share`. "
         "Paths that begin with docs/, examples/ or benchmarks/ are in thinwire's repository, which "
         "pip doesn't install.",
@@ -74,6 +73,7 @@ def _app_with_share() -> typer.Typer:
 def _whole_app() -> typer.Typer:
     from thinwire.cli import (
         bench,
+        demos,
         describe,
         energy,
         everyday,
@@ -84,14 +84,14 @@ def _whole_app() -> typer.Typer:
         serving,
         skin,
     )
-    from thinwire.cli._sharing import add_demos_to, pairs
+    from thinwire.cli._sharing import pairs
     from thinwire.cli.comparing import CompareCommand, compare
     from thinwire.cli.plan import plan
     from thinwire.cli.running import launch, run
     from thinwire.cli.simulating import SimulateCommand, simulate
 
     app = _app_with_share()
-    add_demos_to(app)
+    demos.add_to(app)
     app.command()(pairs)
     app.command(cls=CompareCommand)(compare)
     app.command()(plan)

@@ -33,7 +33,7 @@ RELAY = "THINWIRE_RELAY"
 
 RELAY_ONLY = "THINWIRE_RELAY_ONLY"
 """If this variable is set, the ranks of different hosts never call each other. All that a joiner
-sends then takes the invitation's port, where `thinwire demo run` limits the rate."""
+sends then takes the invitation's port, where `thinwire demo` limits the rate."""
 
 GREETING = b"\x02thinwire relay\n"
 """Its first byte differs from that of an invitation's greeting."""

@@ -28,7 +28,9 @@ _DDP_EPOCHS = 2
 """DDP is stopped after so many epochs. The first includes its start, and the rest give its pace."""
 
 
-def run_demo(seconds: float, out: Path | None, methods: Sequence[str], say: Say) -> Demo:
+def run_demo(
+    seconds: float, out: Path | None, methods: Sequence[str], say: Say, *, is_uneven: bool = False
+) -> Demo:
     """Train on one host, under DDP, under the default and under each named method. Blocks.
 
     Args:
@@ -36,12 +38,13 @@ def run_demo(seconds: float, out: Path | None, methods: Sequence[str], say: Say)
         out: The folder for the script and the report. None makes one in `runs`.
         methods: Further rows, as `thinwire run --method` takes them. With `ddp`, DDP isn't stopped.
         say: Prints a line.
+        is_uneven: Whether the second host is slowed.
 
     Raises:
         InputError: A method is unknown, or the folder can't be written or has another script.
         ThinwireError: One of the first three trainings has failed.
     """
-    refuse_old_torch("thinwire demo run")
+    refuse_old_torch("thinwire demo, unlike thinwire demo share,")
     _check_methods(methods)
     folder = claim_folder(out, "demo")
     _place_script(folder)
@@ -49,7 +52,7 @@ def run_demo(seconds: float, out: Path | None, methods: Sequence[str], say: Say)
     if num_cores() < 2:
         say("This PC has one core, so two hosts can't be faster than one here.")
     say("Timing a few steps, to fit the training and the link to this PC.")
-    setting = _measure_setting(seconds, folder)
+    setting = replace(_measure_setting(seconds, folder), is_uneven=is_uneven)
     say("\n".join(["", "What is imitated:", *wrapped(setting.imitated, "* ")]))
 
     named = [method for method in dict.fromkeys(methods) if method != "ddp"]
@@ -140,7 +143,7 @@ def _row_of_one_host(training: Training) -> Row:
 
 def _row_of_two_hosts(training: Training, options: Sequence[str], setting: Setting) -> Row:
     link = Link(setting.bandwidth)
-    losses = train_on_two_hosts(training, options, link)
+    losses = train_on_two_hosts(training, options, link, setting.is_uneven)
     words = ["thinwire", "run", "--hosts", "2", *options, SCRIPT, *training.arguments]
     return Row(
         label=training.label,

@@ -155,7 +155,7 @@ class Demo:
                 f"script: {self.folder / SCRIPT}",
                 "For your own DDP script, put this in place of `torchrun`:",
                 "  thinwire run --hosts 2 train.py   and its `join` line on the other PC",
-                "`thinwire demo` shows `share`, which is for a script for one GPU.",
+                "`thinwire demo share` shows `share`, which is for a script for one GPU.",
             ]
         )
 

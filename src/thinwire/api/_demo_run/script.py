@@ -24,6 +24,8 @@ CONTEXT = 32
 WIDTH = 128
 WARM_UP = 20
 HELD_OUT_SAMPLES = 256
+EVALUATED_EPOCHS = (1, 2, 5, 10)
+"""And the last one. The loss changes most at the beginning."""
 
 RANK = int(os.environ.get("RANK", "0"))
 NUM_RANKS = int(os.environ.get("WORLD_SIZE", "1"))
@@ -90,7 +92,7 @@ def evaluate(model: nn.Module, samples: torch.Tensor) -> float:
 
 
 def main() -> None:
-    """Train, and score the model on held-out text after each epoch."""
+    """Train, and score the model on held-out text now and then."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--text", type=Path, default=Path("shakespeare.txt"))
     parser.add_argument("--epochs", type=int, default=20, help="the length of the schedule")
@@ -119,7 +121,8 @@ def main() -> None:
     steps = []
     evaluations = []
     began = time.monotonic()
-    for epoch in range(args.stop_after or args.epochs):
+    last_epoch = args.stop_after or args.epochs
+    for epoch in range(last_epoch):
         passages.epoch = epoch
         sampler.set_epoch(epoch)
         for number, batch in enumerate(loader, 1):
@@ -132,11 +135,12 @@ def main() -> None:
             steps.append({"time": time.monotonic() - began, "loss": loss.item()})
             if RANK == 0:
                 print(f"epoch {epoch}, step {number}: loss {loss.item():.3f}")
-        test_loss = evaluate(model, held_out)
-        steps_done = (epoch + 1) * args.epoch_steps
-        evaluations.append(
-            {"step": steps_done, "time": time.monotonic() - began, "loss": test_loss}
-        )
+        if epoch + 1 in (*EVALUATED_EPOCHS, last_epoch):
+            test_loss = evaluate(model, held_out)
+            steps_done = (epoch + 1) * args.epoch_steps
+            evaluations.append(
+                {"step": steps_done, "time": time.monotonic() - began, "loss": test_loss}
+            )
 
     if RANK == 0:
         test_loss = evaluations[-1]["loss"]

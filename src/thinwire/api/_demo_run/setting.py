@@ -7,9 +7,10 @@ from dataclasses import dataclass
 from thinwire.units import format_count, format_rate, format_size
 
 SLOW_SPEED = 2 / 3
+"""That of the second host under `--uneven`."""
 
 EXCHANGE_STEPS = 8
-"""An exchange of all gradients takes as long as so many steps of the faster host. This ratio
+"""An exchange of all gradients takes as long as so many steps of the first host. This ratio
 decides what DDP loses, so a fixed rate would flatter the default on a fast PC. `REAL_PAIR` has
 about the same ratio."""
 
@@ -18,7 +19,6 @@ REAL_PAIR = (
 )
 
 NUM_EPOCHS = 20
-"""The script evaluates after each, so a curve has so many points."""
 
 _LEAST_EPOCH_STEPS = 2
 """The training then outlasts its warm-up and `auto`'s choice."""
@@ -34,11 +34,13 @@ class Setting:
         epoch_steps: The steps of an epoch.
         num_weights: The size of the model.
         bandwidth: The link's bytes per second in each direction.
+        is_uneven: Whether the second host has only `SLOW_SPEED`.
     """
 
     epoch_steps: int
     num_weights: int
     bandwidth: float
+    is_uneven: bool = False
 
     @property
     def num_steps(self) -> int:
@@ -51,9 +53,14 @@ class Setting:
         rate = format_rate(self.bandwidth)
         weights = format_count(self.num_weights)
         gradients = format_size(_BYTES_PER_WEIGHT * self.num_weights)
+        hosts = "Each host is a real process that computes with one thread."
+        if self.is_uneven:
+            hosts += (
+                " The second host is stopped for a third of the time, so it has two thirds of the "
+                "first one's speed."
+            )
         return [
-            "Each host is a real process that computes with one thread. The second host is "
-            "stopped for a third of the time, so it has two thirds of the first one's speed.",
+            hosts,
             f"All traffic between the hosts passes a relay that carries {rate} each way. The "
             "relay adds no latency and loses no packets.",
             f"The model is a transformer of {weights} weights. The rate is chosen so that sending "

@@ -86,7 +86,9 @@ def train_alone(training: Training) -> Losses:
     return _read_losses(training)
 
 
-def train_on_two_hosts(training: Training, options: Sequence[str], link: Link) -> Losses:
+def train_on_two_hosts(
+    training: Training, options: Sequence[str], link: Link, is_uneven: bool
+) -> Losses:
     """Train under `thinwire run` with these options, and join it through the link. Blocks.
 
     Raises:
@@ -102,9 +104,10 @@ def train_on_two_hosts(training: Training, options: Sequence[str], link: Link) -
         programs.start(["-m", "thinwire", "run", *hosting, *options, *training.script])
         lines = programs.lines()
         invitation = _through(link, _find_invitation(lines))
-        joining = ["join", "--yes", "--name", "slow-host", str(invitation), *training.script]
+        joining = ["join", "--yes", "--name", "second-host", str(invitation), *training.script]
         joiner = programs.start(["-m", "thinwire", *joining])
-        stack.enter_context(slowed(joiner, SCRIPT, SLOW_SPEED))
+        if is_uneven:
+            stack.enter_context(slowed(joiner, SCRIPT, SLOW_SPEED))
         _follow(lines, view, training.epoch_steps, lambda: link.to_joiner.size)
     return _read_losses(training)
 
