@@ -10,9 +10,6 @@ from public_ddp._programs import Program
 TOP_1 = "top-1, %"
 MEAN_IOU = "mean IoU, %"
 LOSS = "loss"
-NAMED = "named programs"
-NEW = "new programs"
-SHARDED = "sharded programs"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,7 +34,7 @@ class Case:
         needs_cuda: Whether all its runs are on the CUDA stand-in. Each of thinwire's hosts then has
             one GPU, and the control's machine has two.
         metric: The name of what the shipped file is judged by.
-        table: `NAMED`, `NEW` or `SHARDED`, if it belongs to one of these tables of the page.
+        is_sharded: Whether it uses FSDP.
     """
 
     program: Program
@@ -54,4 +51,4 @@ class Case:
     starts_ranks: bool = False
     needs_cuda: bool = False
     metric: str = TOP_1
-    table: str = ""
+    is_sharded: bool = False

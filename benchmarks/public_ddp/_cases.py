@@ -14,12 +14,6 @@ from public_ddp import _data
 from public_ddp._case import LOSS, MEAN_IOU, Case
 from public_ddp._programs import PROGRAMS, Program
 
-UNSEEN = (
-    *("yolov5", "mmengine", "open_clip", "detection", "lora", "galore"),
-    *("sentence_transformers", "speechbrain", "lerobot", "dpo", "ignite", "monai"),
-    *("melotts", "dino", "rtdetr", "clm", "fabric", "fastai"),
-)
-"""The programs that `run` had never met, in the order of slow_link.md's list."""
 PAIRED = ("swin", "detection", "rtdetr", "sentence_transformers")
 """The programs that `pairs` runs by default. A single run of each has ended low."""
 

@@ -37,8 +37,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from common._code import ROOT, measured_code
 from common._stored_rows import Row, StoredRows
 from public_ddp import _pairs
-from public_ddp._case import NAMED, NEW, SHARDED
-from public_ddp._cases import CASES, PAIRED, UNSEEN
+from public_ddp._cases import CASES, PAIRED
 from public_ddp._programs import EPOCHS
 from public_ddp._resumed_runs import DELAY, LINK, STOP_AFTER, Training, measure
 from public_ddp._runs import prepared
@@ -165,21 +164,19 @@ def stored_pairs(store: StoredRows, name: str) -> _pairs.Comparison:
 
 def stored_tables(store: StoredRows) -> dict[str, str]:
     """The page's tables, by their titles."""
-
-    def names_in(title: str) -> list[str]:
-        return [name for name, case in CASES.items() if case.table == title]
-
-    known = [name for name in names_in("") if name not in UNSEEN]
+    names = sorted(CASES, key=lambda name: CASES[name].program.title.casefold())
+    sharded = [name for name in names if CASES[name].is_sharded]
+    unsharded = [name for name in names if name not in sharded]
+    for_one_machine = [name for name in unsharded if CASES[name].starts_ranks]
+    for_torchrun = [name for name in unsharded if name not in for_one_machine]
     has_pairs = {row["settings"]["program"] for row in store.rows() if "paired" in row["settings"]}
     paired = [name for name in CASES if name in PAIRED or name in has_pairs]
     return {
         "pairs": _pairs.table([stored_pairs(store, name) for name in paired]),
-        "programs": stored_table(store, known, is_mixed=False),
-        "mixed precision": stored_table(store, known, is_mixed=True),
-        "unseen programs": stored_table(store, list(UNSEEN), is_mixed=False),
-        NAMED: stored_table(store, names_in(NAMED), is_mixed=False),
-        NEW: stored_table(store, names_in(NEW), is_mixed=False),
-        SHARDED: stored_table(store, names_in(SHARDED), is_mixed=False),
+        "programs": stored_table(store, for_torchrun, is_mixed=False),
+        "programs for one machine": stored_table(store, for_one_machine, is_mixed=False),
+        "sharded programs": stored_table(store, sharded, is_mixed=False),
+        "mixed precision": stored_table(store, names, is_mixed=True),
     }
 
 

@@ -164,7 +164,8 @@ def test_a_failed_run_stays_in_the_table_until_newer_code_has_run(tmp_path):
 
 def test_each_program_is_in_one_table_of_single_runs(tmp_path):
     tables = benchmark.stored_tables(benchmark.StoredRows(tmp_path / "runs.jsonl"))
-    assert [title for title in tables if "`multigpu.py`" in tables[title]] == ["named programs"]
+    titles = [title for title in tables if "`multigpu.py`" in tables[title]]
+    assert titles == ["programs for one machine"]
 
 
 def test_a_judgement_holds_only_for_the_lines_that_were_read():

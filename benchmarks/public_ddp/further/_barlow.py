@@ -7,7 +7,7 @@ kernels of its synchronized batch norm. It is judged by its own loss on held-out
 
 from __future__ import annotations
 
-from public_ddp._case import LOSS, NEW, Case
+from public_ddp._case import LOSS, Case
 from public_ddp._programs import Program
 from public_ddp.further._moco import stripes
 
@@ -28,5 +28,4 @@ CASE = Case(
     starts_ranks=True,
     needs_cuda=True,
     metric=LOSS,
-    table=NEW,
 )

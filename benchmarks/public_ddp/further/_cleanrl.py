@@ -10,7 +10,7 @@ saves nothing, so the shim saves the first rank's weights at the end.
 from __future__ import annotations
 
 from public_ddp import _data
-from public_ddp._case import NAMED, Case
+from public_ddp._case import Case
 from public_ddp._programs import Program
 
 CASE = Case(
@@ -29,5 +29,4 @@ CASE = Case(
     python_path=".",
     needs_cuda=True,
     metric="right actions, %",
-    table=NAMED,
 )

@@ -14,7 +14,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from public_ddp import _data
-from public_ddp._case import LOSS, NEW, Case
+from public_ddp._case import LOSS, Case
 from public_ddp._programs import Program
 
 SCRIPT = """\
@@ -61,5 +61,4 @@ CASE = Case(
     shipped="results/model-*.pt",
     resume="1",
     metric=LOSS,
-    table=NEW,
 )

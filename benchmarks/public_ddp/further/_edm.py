@@ -7,7 +7,7 @@ anew. The shim lets `Sampler` take the data set, as it did in older versions of 
 
 from __future__ import annotations
 
-from public_ddp._case import LOSS, NEW, Case
+from public_ddp._case import LOSS, Case
 from public_ddp._programs import Program
 
 CASE = Case(
@@ -25,5 +25,4 @@ CASE = Case(
     checkpoint="training-runs/*/training-state-*.pt",
     resume="--resume={checkpoint}",
     metric=LOSS,
-    table=NEW,
 )

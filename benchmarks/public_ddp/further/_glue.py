@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 
 from public_ddp import _data
-from public_ddp._case import NEW, Case
+from public_ddp._case import Case
 from public_ddp._programs import Program
 
 NUM_CLASSES = 10
@@ -61,5 +61,4 @@ CASE = Case(
     checkpoint="out/checkpoint-*",
     resume="--resume_from_checkpoint {checkpoint}",
     cpu="--use_cpu",
-    table=NEW,
 )

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import numpy as np
 
-from public_ddp._case import LOSS, NEW, Case
+from public_ddp._case import LOSS, Case
 from public_ddp._programs import Program
 from public_ddp.further._melotts import HOP, PITCHES, RATE, _write_sound
 
@@ -76,5 +76,4 @@ CASE = Case(
     starts_ranks=True,
     needs_cuda=True,
     metric=LOSS,
-    table=NEW,
 )

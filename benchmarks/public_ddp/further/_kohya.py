@@ -14,7 +14,7 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from public_ddp._case import LOSS, NAMED, Case
+from public_ddp._case import LOSS, Case
 from public_ddp._programs import Program
 from public_ddp.further._lora import captioned_images
 
@@ -47,5 +47,4 @@ CASE = Case(
     checkpoint="out/tiny-*-state",
     mixed_precision="--mixed_precision fp16",
     metric=LOSS,
-    table=NAMED,
 )

@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 
 from public_ddp import _data
-from public_ddp._case import LOSS, NEW, Case
+from public_ddp._case import LOSS, Case
 from public_ddp._programs import Program
 
 
@@ -44,5 +44,4 @@ CASE = Case(
     resume="--init_from=resume",
     cpu="--dtype=float32",
     metric=LOSS,
-    table=NEW,
 )

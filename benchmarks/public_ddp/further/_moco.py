@@ -13,7 +13,7 @@ import numpy as np
 from PIL import Image
 
 from public_ddp import _data
-from public_ddp._case import LOSS, NEW, Case
+from public_ddp._case import LOSS, Case
 from public_ddp._programs import Program
 
 
@@ -46,5 +46,4 @@ CASE = Case(
     starts_ranks=True,
     needs_cuda=True,
     metric=LOSS,
-    table=NEW,
 )

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from public_ddp._case import LOSS, NAMED, Case
+from public_ddp._case import LOSS, Case
 from public_ddp._programs import PROGRAMS
 
 CASE = Case(
@@ -21,5 +21,4 @@ CASE = Case(
     starts_ranks=True,
     needs_cuda=True,
     metric=LOSS,
-    table=NAMED,
 )

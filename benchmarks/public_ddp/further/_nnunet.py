@@ -20,7 +20,7 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
-from public_ddp._case import LOSS, NAMED, Case
+from public_ddp._case import LOSS, Case
 from public_ddp._programs import Program
 
 BATCH = 4
@@ -123,5 +123,4 @@ CASE = Case(
     variables={"nnUNet_preprocessed": "data", "nnUNet_results": "results"},
     needs_cuda=True,
     metric=LOSS,
-    table=NAMED,
 )

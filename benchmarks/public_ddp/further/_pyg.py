@@ -11,7 +11,7 @@ The library needs `torch.jit.script` and an older `typing`, so the shim lets bot
 from __future__ import annotations
 
 from public_ddp import _data
-from public_ddp._case import LOSS, NEW, Case
+from public_ddp._case import LOSS, Case
 from public_ddp._programs import Program
 
 CASE = Case(
@@ -32,5 +32,4 @@ CASE = Case(
     starts_ranks=True,
     needs_cuda=True,
     metric=LOSS,
-    table=NEW,
 )

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from public_ddp._case import LOSS, NAMED, Case
+from public_ddp._case import LOSS, Case
 from public_ddp._programs import Program
 from public_ddp.further._mmengine import cifar
 
@@ -40,5 +40,4 @@ CASE = Case(
     starts_ranks=True,
     needs_cuda=True,
     metric=LOSS,
-    table=NAMED,
 )

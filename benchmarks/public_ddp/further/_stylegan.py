@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
-from public_ddp._case import LOSS, NAMED, Case
+from public_ddp._case import LOSS, Case
 from public_ddp._programs import Program
 
 SIDE = 8
@@ -44,5 +44,4 @@ CASE = Case(
     starts_ranks=True,
     needs_cuda=True,
     metric=LOSS,
-    table=NAMED,
 )

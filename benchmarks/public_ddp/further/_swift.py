@@ -15,7 +15,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from public_ddp._case import LOSS, NAMED, Case
+from public_ddp._case import LOSS, Case
 from public_ddp._programs import Program
 from public_ddp.further._sft import text_and_llama as _text_and_llama
 
@@ -57,5 +57,4 @@ CASE = Case(
     variables={"NPROC_PER_NODE": "2"},
     starts_ranks=True,
     metric=LOSS,
-    table=NAMED,
 )

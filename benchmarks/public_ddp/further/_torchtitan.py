@@ -14,7 +14,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from public_ddp._case import LOSS, SHARDED, Case
+from public_ddp._case import LOSS, Case
 from public_ddp._programs import Program
 from public_ddp.further._minimind import lines_of_text
 
@@ -152,5 +152,5 @@ CASE = Case(
     resume="",
     needs_cuda=True,
     metric=LOSS,
-    table=SHARDED,
+    is_sharded=True,
 )

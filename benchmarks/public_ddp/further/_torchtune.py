@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from public_ddp._case import LOSS, SHARDED, Case
+from public_ddp._case import LOSS, Case
 from public_ddp._programs import Program
 from public_ddp.further._minimind import lines_of_text
 
@@ -69,5 +69,5 @@ CASE = Case(
     starts_ranks=True,
     needs_cuda=True,
     metric=LOSS,
-    table=SHARDED,
+    is_sharded=True,
 )

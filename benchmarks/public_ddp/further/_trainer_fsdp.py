@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from public_ddp._case import SHARDED
 from public_ddp.further import _sft
 
 CASE = replace(
@@ -17,5 +16,5 @@ CASE = replace(
     mixed_precision=None,
     cpu="",
     needs_cuda=True,
-    table=SHARDED,
+    is_sharded=True,
 )

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from public_ddp._case import LOSS, NAMED, Case
+from public_ddp._case import LOSS, Case
 from public_ddp._programs import EPOCHS, Program
 from public_ddp.further import _detection
 
@@ -72,5 +72,4 @@ CASE = Case(
     starts_ranks=True,
     needs_cuda=True,
     metric=LOSS,
-    table=NAMED,
 )
