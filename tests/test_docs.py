@@ -305,7 +305,6 @@ def test_commands_on_the_pages_exist_and_every_one_is_shown():
         ("readme", "picture", "images/demo.svg"),
         ("terminals", "picture", "images/terminals.svg"),
         *(("references", f"{x}_page", f"reference/{x}.md") for x in REFERENCES),
-        ("references", "torch_page", "internals/torch.md"),
         ("support", "support_page", "reference/support.md"),
         ("layers", "picture", "images/layers.svg"),
         ("concepts", "picture", "images/concepts.svg"),

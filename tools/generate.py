@@ -11,6 +11,7 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
+from thinwire import Paper
 from thinwire.methods import METHODS, Method
 
 __all__ = ["methods_page", "taxonomy", "taxonomy_page"]
@@ -35,8 +36,9 @@ $ thinwire methods
 $ thinwire cite gtopk
 ```
 
-Below, P is the number of workers, m that of parameters and k that of kept entries. *Synchronous*
-methods don't depend on timing, so a real run ends with the same bits as a virtual one.
+The second command prints a method's whole reference. Below, P is the number of workers, m that of
+parameters and k that of kept entries. *Synchronous* methods don't depend on timing, so a real run
+ends with the same bits as a virtual one.
 """
 
 USE_WHEN = {
@@ -82,6 +84,9 @@ USE_WHEN = {
 }
 """By method; one that is missing here shows the first line of its docstring."""
 
+_MIN_REPEATED_WORDS = 12
+"""For fewer words, a link to the first description would cost a reader more than it saves."""
+
 TAXONOMY_HEAD = """\
 # Taxonomy of techniques
 
@@ -121,7 +126,8 @@ def methods_page() -> str:
             *rows,
         ]
     )
-    sections = [_section(name, cls) for name, cls in METHODS.items()]
+    first_user: dict[tuple[str, str], str] = {}
+    sections = [_section(name, cls, first_user) for name, cls in METHODS.items()]
     return "\n".join([HEAD, table, "", *sections])
 
 
@@ -130,7 +136,7 @@ def _row(name: str, cls: type[Method]) -> str:
     return f"| [`{name}`](#{name}) | {use} | {cls.traits.traffic} | {cls.traits.staleness} |"
 
 
-def _section(name: str, cls: type[Method]) -> str:
+def _section(name: str, cls: type[Method], first_user: dict[tuple[str, str], str]) -> str:
     traits = cls.traits
     facts = ["synchronous" if traits.synchronous else "asynchronous"]
     if traits.kind == "overlapped":
@@ -145,11 +151,20 @@ def _section(name: str, cls: type[Method]) -> str:
         f"## {name}",
         f"{summary} *{', '.join(facts).capitalize()}.*",
         *(paragraph for paragraph in prose if paragraph not in departures),
-        "\n".join(_settings(cls)),
-        f"Reference: {cls.paper.cite()}" if cls.paper else "",
+        *_settings(name, cls, first_user),
+        f"Reference: {_reference(cls.paper)}" if cls.paper else "",
         *departures,
     ]
     return "\n\n".join(filter(None, parts)) + "\n"
+
+
+def _reference(paper: Paper) -> str:
+    """A short link, or the whole reference if the paper has no address."""
+    if not paper.url:
+        return paper.cite()
+    first_author, *others = re.split(", | and ", paper.authors)
+    authors = f"{first_author} et al." if len(others) > 1 else paper.authors
+    return f"[{authors}, {paper.year}]({paper.url})."
 
 
 def _split(cls: type[Method]) -> tuple[str, str]:
@@ -164,14 +179,30 @@ def _prose(cls: type[Method]) -> list[str]:
     return [" ".join(p.split()) for p in _split(cls)[0].strip().split("\n\n")]
 
 
-def _settings(cls: type[Method]) -> list[str]:
+def _settings(name: str, cls: type[Method], first_user: dict[tuple[str, str], str]) -> list[str]:
+    """A list of the settings, and a paragraph that names those which the page has described.
+
+    `first_user` has the first method with each setting and description, and gets the new ones.
+    """
     described = {
         found[1]: " ".join(found[2].split())
         for found in re.finditer(r"^    (\w+): (.*(?:\n      .*)*)", _split(cls)[1], re.MULTILINE)
     }
-    return [
-        f"* `{f.name}={f.default}`: {described.get(f.name, '')}" for f in dataclasses.fields(cls)
-    ]
+    meanings: dict[str, str] = {}
+    by_first_user: dict[str, list[str]] = {}
+    for field in dataclasses.fields(cls):
+        setting = f"`{field.name}={field.default}`"
+        meanings[setting] = described.get(field.name, "")
+        first = first_user.setdefault((field.name, meanings[setting]), name)
+        by_first_user.setdefault(first, []).append(setting)
+    sentences = []
+    for first, settings in by_first_user.items():
+        num_words = sum(len(meanings[setting].split()) for setting in settings)
+        if first != name and num_words >= _MIN_REPEATED_WORDS:
+            meanings = {key: text for key, text in meanings.items() if key not in settings}
+            sentences.append(f"As for [`{first}`](#{first}): {', '.join(settings)}.")
+    rows = [f"* {setting}: {meaning}" for setting, meaning in meanings.items()]
+    return ["\n".join(rows), "\n".join(sentences)]
 
 
 def taxonomy() -> list[dict[str, Any]]:

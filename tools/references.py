@@ -19,7 +19,6 @@ import click
 import typer
 
 import thinwire
-from thinwire._base.patches import REGISTRY
 from thinwire.cli.main import app
 from thinwire.run.settings import TrainSettings, WireSettings
 
@@ -52,8 +51,8 @@ CONSTANTS = {
 }
 """What the constants of those modules mean; a value can't have a docstring."""
 
-_MIN_SHARED_OPTIONS = 3
-"""For fewer options, a link to another command would cost a reader more than it saves."""
+_MIN_REPEATED_WORDS = 20
+"""For fewer words, a link to the first description would cost a reader more than it saves."""
 
 _SECTION = re.compile(r"^(Args|Attributes|Returns|Yields|Raises|Examples?):$")
 _ENTRY = re.compile(r"^(\*{0,2}[\w.]+(?:, \w+)*): ", re.MULTILINE)
@@ -81,10 +80,11 @@ def api_page() -> str:
         "Every other name in thinwire's packages may change or go.",
         "\n".join(["| task | names |", "|---|---|", *contents]),
     ]
+    first_user: dict[str, str] = {}
     for task, source, entries in sections:
         parts += [f"## {task}", source]
         for name, value in entries:
-            parts += _described(name, value)
+            parts += _described(name, value, first_user)
     return _page(parts)
 
 
@@ -106,29 +106,39 @@ def commands_page() -> str:
     ]
     first_user: dict[str, str] = {}
     for name, command in commands():
-        parts += [f"## {name}", *_markdown(command.help or "", "text")]
-        rows = [_option(p) for p in command.params if not getattr(p, "hidden", False)]
-        parts += _arguments(name, rows, first_user)
+        parts.append(f"## {name}")
+        if (twin := first_user.setdefault(command.help or name, name)) == name:
+            parts += _markdown(command.help or "", "text")
+        else:
+            parts.append(f"It does the same as {_link(twin)}.")
+        shown = [param for param in command.params if not getattr(param, "hidden", False)]
+        rows, repeated = _once(name, dict(map(_option, shown)), first_user)
+        if rows:
+            parts.append("\n".join(["| argument | meaning |", "|---|---|", *rows]))
+        parts.append(repeated)
     return _page(parts)
 
 
-def _arguments(name: str, rows: list[str], first_user: dict[str, str]) -> list[str]:
-    """A command's table. Options that it shares with an earlier command are only named.
+def _once(owner: str, rows: dict[str, str], first_user: dict[str, str]) -> tuple[list[str], str]:
+    """The rows to show, and a paragraph that only names those which the page has already.
 
-    `first_user` has the first command with each row, and gets this command's new rows.
+    `rows` has the text of each argument or member, by its name. `first_user` has the first command
+    or function with each text, and gets the new rows of `owner`.
     """
-    by_command: dict[str, list[str]] = {}
-    for row in rows:
-        if row.startswith("| `-"):
-            by_command.setdefault(first_user.setdefault(row, name), []).append(row)
-    lines = []
-    for command, same_rows in by_command.items():
-        if command != name and len(same_rows) >= _MIN_SHARED_OPTIONS:
-            rows = [row for row in rows if row not in same_rows]
-            options = ", ".join(row.split(" | ")[0].removeprefix("| ") for row in same_rows)
-            lines.append(f"As for [`{command}`](#{_anchor(command)}): {options}.")
-    table = "\n".join(["| argument | default | meaning |", "|---|---|---|", *rows])
-    return [table if rows else "", *lines]
+    by_first_user: dict[str, list[str]] = {}
+    for name, row in rows.items():
+        by_first_user.setdefault(first_user.setdefault(row, owner), []).append(name)
+    sentences = []
+    for first, names in by_first_user.items():
+        num_words = sum(len(rows[name].split()) for name in names)
+        if first != owner and num_words >= _MIN_REPEATED_WORDS:
+            rows = {name: row for name, row in rows.items() if name not in names}
+            sentences.append(f"As for {_link(first)}: {', '.join(f'`{x}`' for x in names)}.")
+    return list(rows.values()), "\n".join(sentences)
+
+
+def _link(heading: str) -> str:
+    return f"[`{heading}`](#{_anchor(heading)})"
 
 
 def commands(group: Any = None, name: str = "thinwire") -> Iterator[tuple[str, click.Command]]:
@@ -176,14 +186,26 @@ def _page(parts: list[str]) -> str:
     return "\n\n".join([parts[0], NOTICE, *filter(None, parts[1:])]) + "\n"
 
 
-def _described(name: str, value: Any) -> list[str]:
+def _described(name: str, value: Any, first_user: dict[str, str]) -> list[str]:
     heading = "### " + name.replace("__", r"\_\_")  # or Markdown makes `__version__` bold
     if not _has_docstring(value):
         return [heading, CONSTANTS.get(name) or _constant(value)]
     call = textwrap.fill(f"{name}{_signature(value)}", 100, subsequent_indent="    ")
     parts = [heading, f"```py\n{call}\n```", *_markdown(inspect.getdoc(value) or "", "py")]
     rows = [f"* `{key}{_signature(x)}`: {_summary(x)}" for key, x in _members(value).items()]
-    return [*parts, *(["Members:", "\n".join(rows)] if rows else [])]
+    if rows:
+        parts.append("Members:\n\n" + "\n".join(rows))
+    return [_without_repeats(part, name, first_user) for part in parts]
+
+
+def _without_repeats(part: str, owner: str, first_user: dict[str, str]) -> str:
+    """In a list of arguments or members, only name those that the page has described already."""
+    head, _, items = part.partition("\n\n")
+    if head not in ("Args:", "Attributes:", "Members:"):
+        return part
+    by_name = {re.split("[`(]", row)[1]: row for row in items.splitlines()}
+    rows, repeated = _once(owner, by_name, first_user)
+    return "\n\n".join(filter(None, [head, "\n".join(rows), repeated]))
 
 
 def _members(value: Any) -> dict[str, Any]:
@@ -258,28 +280,8 @@ def _entries(section: str) -> list[tuple[str, str]]:
     return [(key, " ".join(text.split())) for key, text in zip(*[iter(pieces)] * 2, strict=True)]
 
 
-def torch_page() -> str:
-    """The page on patches, with the registry's tables between its two marks."""
-    importlib.import_module("thinwire.integrations.transformers")  # which registers rows, too
-    importlib.import_module("thinwire.hosts._share.quiet")
-    importlib.import_module("thinwire.hosts._share.overlay")
-    start, end = "<!-- patches: written by tools/references.py -->", "<!-- end of patches -->"
-    before, _, rest = (FOLDER / "../internals/torch.md").read_text().partition(start)
-    missing = {"raise": "an error", "warn": "a warning", "skip": "nothing to change"}
-    lines = []
-    # A joiner's modules add their situations in whichever order they are imported.
-    joiners = sorted(situation for situation in REGISTRY if situation.startswith("On a joiner"))
-    for situation in [*(x for x in REGISTRY if x not in joiners), *joiners]:
-        rows = REGISTRY[situation]
-        lines += ["", f"### {situation}", "", "| of | what | why | if a release lacks it |"]
-        lines.append("|---|---|---|---|")
-        for row in rows:
-            names = ", ".join(f"`{name}`" for name in row.names.split())
-            lines.append(f"| `{row.owner}` | {names} | {row.why} | {missing[row.if_missing]} |")
-    return "\n".join([before + start, *lines, "", end + rest.partition(end)[2]])
-
-
-def _option(param: Any) -> str:
+def _option(param: Any) -> tuple[str, str]:
+    """An argument's name, and its row of the table."""
     if isinstance(param, click.Argument):
         name, default = param.metavar or param.name.upper(), ""
     else:
@@ -287,8 +289,12 @@ def _option(param: Any) -> str:
         name += f" {param.metavar}" if param.metavar else ""
         default = param.show_default if isinstance(param.show_default, str) else param.default
         default = "" if param.is_flag or default in (None, [], ()) else str(default)
-    default = "required" if param.required else default and f"`{default}`"
-    return f"| `{_cell(name)}` | {_cell(default)} | {_cell(param.help or '')} |"
+    meaning = param.help or ""
+    if param.required:
+        meaning += " Required."
+    elif default and "Default:" not in meaning:
+        meaning += f" Default: `{default}`."
+    return name, f"| `{_cell(name)}` | {_cell(meaning)} |"
 
 
 def _cell(text: str) -> str:
@@ -299,7 +305,6 @@ PAGES = {
     "api.md": api_page,
     "commands.md": commands_page,
     "settings.md": settings_page,
-    "../internals/torch.md": torch_page,
 }
 
 if __name__ == "__main__":

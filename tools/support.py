@@ -36,7 +36,7 @@ HEAD = """\
 
 *Works*: tested, with the result of the plain script, or of DistributedDataParallel where there are
 several ranks. *Refused*: the run stops before its first step, or at the call, and says why and what
-to do instead. `pytest -m support` runs the tests behind this page and prints it.
+to do instead. Each case links to its test. `pytest -m support` runs them all, and prints this page.
 """
 
 
@@ -84,10 +84,12 @@ def support_page() -> str:
     """The whole text of docs/reference/support.md."""
     parts, all_rows = [HEAD], rows()
     for area in AREAS:
-        own = [row for row in all_rows if row.area == area]
-        if own:
-            lines = [f"| {r.what} | [{r.outcome}](../../{r.file}) |" for r in own]
-            parts.append("\n".join([f"## {area}\n", "| case | test |", "|---|---|", *lines, ""]))
+        parts.append(f"## {area}\n")
+        for outcome in OUTCOMES:
+            own = [row for row in all_rows if (row.area, row.outcome) == (area, outcome)]
+            if own:
+                lines = [f"* [{row.what}](../../{row.file})" for row in own]
+                parts.append("\n".join([f"{outcome.capitalize()}:\n", *lines, ""]))
     return "\n".join([*parts, _methods()])
 
 

@@ -1,6 +1,6 @@
 """The registry of all that thinwire changes in other libraries.
 
-`patching.py` applies only what is listed here, and docs/internals/torch.md is generated from it.
+`patching.py` applies only what is listed here, and docs/internals/torch.md has the rules.
 """
 
 from __future__ import annotations
