@@ -19,9 +19,13 @@ from thinwire.cli._help import ADVICE
 from thinwire.wire.store import host_store
 
 DOCS = Path(__file__).parents[2] / "docs"
-ENTRIES = dict(re.findall(r"^## (.*)\n((?:(?!## ).*\n)+)", (DOCS / "papers.md").read_text(), re.M))
+PAGE = (DOCS / "papers.md").read_text()
+ENTRIES = dict(re.findall(r"^## (.*)\n((?:(?!## ).*\n)+)", PAGE, re.M))
 del ENTRIES["Running the commands"], ENTRIES["More on this subject"]
+OVERVIEW = dict(re.findall(r"^\| \[(.*?)\]\(#.*?\) \| .* \| `(.*)` \|$", PAGE, re.M))
+"""Each system's command in the page's first table."""
 BLOCKS = {name: re.findall(r"```\w+\n(.*)\n```", text) for name, text in ENTRIES.items()}
+BLOCKS |= {name: [command, *BLOCKS[name]] for name, command in OVERVIEW.items()}
 COMPARING = ("thinwire compare", "thinwire reproduce")
 COMPARISONS = {name: x for name, lines in BLOCKS.items() for x in lines if x.startswith(COMPARING)}
 LINES = {
@@ -73,6 +77,12 @@ def test_a_reproduction_has_an_entry_that_cites_its_paper(name):
 @pytest.mark.parametrize("name", sorted(ENTRIES.keys() - {"Survey of strategies"}))
 def test_an_entry_has_a_table_of_its_abstract_s_claims(name):
     assert "| the abstract claims | here |\n|---|---|\n| " in ENTRIES[name]
+
+
+def test_the_overview_has_each_system_s_command_and_no_entry_repeats_it():
+    assert list(OVERVIEW) == [name for name in ENTRIES if "survey" not in name.lower()]
+    repeated = [command for command in OVERVIEW.values() if f"\n{command}\n" in PAGE]
+    assert repeated == []
 
 
 def test_every_line_has_a_test():
