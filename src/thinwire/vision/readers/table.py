@@ -791,6 +791,7 @@ def _hot_label(row: Row, hot: dict[int, str]) -> str:
 
 
 def _unmarked(hot: dict[int, str]) -> str:
+    """The class of a row without any 1. ISIC 2017 has no column for its third class."""
     isic_2017 = sorted(map(column_name, hot.values())) == ["melanoma", "seborrheic_keratosis"]
     return "nevus" if isic_2017 else "other"
 
