@@ -21,9 +21,9 @@ EXAMPLES = HOUSE / "examples"
 README = (HOUSE / "README.md").read_text("utf-8")
 TUTORIAL = (HOUSE / "docs/tutorials/uneven_machines.md").read_text("utf-8")
 LOOPBACK = ("--listen", "127.0.0.1:0")
-SYSTEMS = re.findall(r"(?m)^\| \[(.*?)\]\(docs/papers.md.*?\) \| (.*) \| `(.*)` \|$", README)
-"""Each one's name, purpose and command."""
 PAPERS = (HOUSE / "docs/papers.md").read_text("utf-8")
+SYSTEMS = re.findall(r"(?m)^\| \[(.*?)\]\(#.*?\) \| (.*) \| `(.*)` \|$", PAPERS)
+"""Each one's name, purpose and command."""
 RESULTS = {x[0]: x[1:] for x in re.findall(r"(?m)^\| \[(.*?)\]\(#.*?\) \| (.*?) \|(.*?)\|", PAPERS)}
 """By a system's name, its result and that of one machine."""
 
@@ -61,8 +61,7 @@ def test_every_published_system_has_a_command_that_test_papers_runs():
     entries = dict(entry.split("\n", 1) for entry in papers.split("\n## ")[1:])
     assert sorted(name for name, _, _ in SYSTEMS) == sorted(entries) == sorted(RESULTS)
     assert SYSTEMS[0][0] == "ASHL"
-    for name, _, command in SYSTEMS:
-        assert f"\n{command}\n" in entries[name]
+    assert f"[{len(SYSTEMS)} published systems]" in README
 
 
 @pytest.mark.parametrize(("name", "_", "command"), SYSTEMS, ids=[row[0] for row in SYSTEMS])
@@ -90,9 +89,10 @@ def test_the_figures_that_are_written_by_hand_are_those_of_the_manual():
     manual = "".join(
         (HOUSE / f"docs/{x}.md").read_text("utf-8") for x in ("expect", "reference/programs")
     )
-    for figures in ("1.4 to 2.8", "12 of 20", "8 of the last 13"):
+    for figures in ("14 of the last 23", "54 of 62"):
         assert figures in README
         assert figures in manual
+    assert re.search(r"waited in (\d+) of 88", README)[1] == re.search(r"In (\d+) of all", manual)[1]
 
 
 def test_no_code_block_scrolls_sideways():

@@ -6,7 +6,7 @@ import importlib
 import re
 import sys
 from pathlib import Path
-from statistics import fmean, median
+from statistics import fmean
 from typing import Any
 
 from thinwire.api._demo_run.report import loss_over_time
@@ -17,7 +17,6 @@ __all__ = ["picture", "readme_page"]
 HOUSE = Path(__file__).parents[1]
 sys.path[:0] = [str(HOUSE / "benchmarks"), str(HOUSE / "tools")]
 terminals = importlib.import_module("terminals")
-sharing = importlib.import_module("sharing.tables")
 real_models = importlib.import_module("finetuning.real_models")
 
 BLOCK = re.compile(r"(?s)(?<=<!-- written by tools/readme.py -->\n).*?(?=<!-- end -->)")
@@ -35,10 +34,17 @@ def picture() -> str:
     return loss_over_time(_median_demo())[0].document()
 
 
+def _demos(command: str) -> list[list[Row]]:
+    """One host, DDP and thinwire in each stored run, by rising speed-up."""
+    return sorted(map(_rows_of, terminals.stored_runs(command)), key=_speed_up)
+
+
+def _speed_up(rows: list[Row]) -> float:
+    return rows[0].end.time / rows[2].end.time
+
+
 def _median_demo() -> list[Row]:
-    """One host, DDP and thinwire, in the stored run with the median speed-up over one host."""
-    demos = [_rows_of(run) for run in terminals.stored_runs("thinwire demo run")]
-    demos.sort(key=lambda rows: rows[0].end.time / rows[2].end.time)
+    demos = _demos("thinwire demo")
     return demos[len(demos) // 2]
 
 
@@ -55,10 +61,8 @@ def _rows_of(run: dict[str, Any]) -> list[Row]:
 def _caption() -> str:
     alone, ddp, ours = (row.end.time for row in _median_demo())
     return (
-        "The chart has [the demo's](docs/reference/demo.md) held-out loss over time. On two uneven "
-        f"hosts with a slow link, DDP would take {ddp:.0f} s, and **thinwire took {ours:.0f} s**. "
-        f"The faster host alone took {alone:.0f} s, since so short a training needs "
-        "[a better second PC](#train-on-two-pcs) to gain."
+        "In [the demo](docs/reference/demo.md), two equal hosts share a slow link. "
+        f"**thinwire took {ours:.0f} s**, one host {alone:.0f} s, and DDP would take {ddp:.0f} s."
     )
 
 
@@ -81,27 +85,25 @@ def _situations() -> str:
     speed_ups: dict[bool, list[float]] = {True: [], False: []}
     for contest in real_models.stored_contests():
         speed_ups["uneven" in contest.title].append(fmean(contest.at_equal_loss("auto")))
-    # Two ends that round alike are named once.
-    equal, uneven = (
-        " to ".join(dict.fromkeys(f"{end(speed_ups[x]):.1f}" for end in (min, max)))
-        for x in (False, True)
-    )
-    long, short = (median(sharing.TABLES[name].medians()) for name in ("long", "short"))
+    demo = _span([_speed_up(rows) for rows in _demos("thinwire demo --uneven")])
     return "\n".join([
         "| you have | type | speed-up over one PC |",
         "|---|---|---|",
         "| a DDP script, and two similar PCs on a slow link | `thinwire run --hosts 2 train.py` | "
-        f"**{equal}** for [GPT-2s and ResNet-18]({REAL_MODELS}) |",
-        "| a DDP script, and four PCs on slow links | `thinwire run --hosts 4 train.py` | "
-        "**1.4 to 2.8** for [a small model with tuned rates](docs/expect.md#thinwire-run), "
-        "whose steps sleep in place of a GPU |",
-        "| a long training for one GPU, and a second device | `thinwire share train.py` | "
-        f"**{long:.1f}**, the median of [five programs](benchmarks/sharing/share.md#six-programs) "
-        "that suit it, inside one PC |",
-        "| a training of a minute, or a slow link to a PC of half the speed | `python train.py` | "
-        f"**No.** thinwire gave {short:.2f} for [the first](benchmarks/sharing/share_scripts.md"
-        f"#the-speed-up-in-short-runs), and {uneven} for [the second]({REAL_MODELS}). |",
+        f"**{_span(speed_ups[False])}** for [GPT-2s and ResNet-18]({REAL_MODELS}), at equal loss |",
+        "| a slow link to a much slower PC | `python train.py` | **Little or none.** With two "
+        f"thirds of the speed, [the demo](docs/reference/demo.md#uneven-hosts) gave {demo}. With "
+        f"half, [LoRA]({REAL_MODELS}) gave {_span(speed_ups[True])}. |",
+        "| equal PCs on a fast network | `torchrun` | **None beyond DDP's.** |",
+        "| a script for one GPU, and a second device | `thinwire share train.py` | It gains in "
+        "[long trainings with long steps](docs/expect.md#thinwire-share), and not in those of a "
+        "minute. |",
     ])  # fmt: skip
+
+
+def _span(values: list[float]) -> str:
+    """Two ends that round alike are named once."""
+    return " to ".join(dict.fromkeys(f"{end(values):.1f}" for end in (min, max)))
 
 
 if __name__ == "__main__":

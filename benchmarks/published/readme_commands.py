@@ -45,13 +45,13 @@ INVITATION = re.compile(r"(?<=thinwire join )(tw\S{6})\S+")
 
 def commands() -> list[str]:
     """Those of the shell blocks, also at the top of docs/papers.md, and those in the last column of
-    a table. `run` adds the joiner."""
+    that page's table. `run` adds the joiner."""
     readme = (ROOT / "README.md").read_text("utf-8")
     papers = (ROOT / "docs/papers.md").read_text("utf-8").partition("\n## ")[0]
     typed = r"(?m)^((?:thinwire (?!join)[a-z]|python examples/).*?)(?: +#.*)?$"
     blocks = "".join(re.findall(r"(?s)```sh\n(.*?)```", readme + papers))
     return re.findall(typed, blocks) + re.findall(
-        r"(?m)^\|.* `((?:thinwire|python) .*)` \|$", readme
+        r"(?m)^\|.* `((?:thinwire|python) .*)` \|$", papers
     )
 
 

@@ -293,6 +293,6 @@ def test_the_help_begins_with_the_commands_of_the_ways_to_train(thinwire):
     advice = re.findall(r"^\* (.*?): (.*)", ADVICE, re.M)
     rows = re.findall(r"^\| (.*?) \| (.*?) \| \[", (DOCS / "index.md").read_text(), re.M)
     assert advice == rows
-    assert advice[0][1].startswith("`thinwire share")
+    assert advice[0][1].startswith("`thinwire run")
     out = thinwire("--help")[1]
     assert out.index("run --hosts 2") < out.index("Options")

@@ -715,6 +715,18 @@ def test_another_program_gets_the_large_files_that_its_command_names(run, lazy):
 
 
 @pytest.mark.skipif(os.name != "posix", reason="it needs a shell")
+def test_a_hidden_file_that_native_code_leaves_on_a_joiner_is_named_at_the_end(run):
+    run.start()
+    subprocess.run("echo 1 > .scores; echo 1 > .swap", shell=True, cwd=run.joiner, check=True)
+    run.barrier()
+    (run.joiner / ".swap").unlink()
+    run.finish()
+    run.end()
+    assert not (run.first / ".scores").exists()
+    assert run.folders[1].only_here == [".scores"]
+
+
+@pytest.mark.skipif(os.name != "posix", reason="it needs a shell")
 @pytest.mark.parametrize("line", ["echo new > new; mv new part", "mv part elsewhere"])
 def test_a_program_that_takes_a_stand_in_for_a_folder_stops_the_run(run, lazy, systems, line):
     run.start()

@@ -66,6 +66,7 @@ class JoinersFolder(Folder):
         self._unsent: dict[str, set[bytes]] = {}
         self._wanted: set[tuple[str, Use]] = set()
         self._has_handed_over = False
+        self._hidden: set[str] = set()  # what the first host hasn't heard of
         self.only_here: list[str] = []
 
     def open(self, mailbox: Mailbox, ranks: range) -> dict[str, str]:
@@ -92,6 +93,8 @@ class JoinersFolder(Folder):
             self.only_here = sorted(
                 x for x in changed_here if x in self._latest and self._latest[x].trains
             )
+        if not (discard or self._is_users):  # a hidden file that has stayed was no temporary one
+            self.only_here += sorted(x for x in self._hidden if self._is_left_behind(x))
         super().close()
         for name in list(self._marked | self._of_run) if discard and not self._is_users else ():
             change = self._latest[name]
@@ -100,6 +103,9 @@ class JoinersFolder(Folder):
                     self._path_of(name).unlink()
         for name in list(self._old_copies):
             self._drop_old_copy(name)
+
+    def _is_left_behind(self, name: str) -> bool:
+        return name not in self._latest and self._path_of(name).is_file()
 
     def _connect(self) -> None:
         # Only a folder that the user has chosen can be the first host's own, as on a network disk.
@@ -197,7 +203,10 @@ class JoinersFolder(Folder):
         # Editors and libraries keep their temporary files hidden.
         parts = change.name.split("/")
         is_hidden = any(part[0] == "." for part in (parts if self._is_users else parts[-1:]))
-        return not is_hidden or (change.kind == "folder" and not self._is_users)
+        if is_hidden and (change.kind != "folder" or self._is_users):
+            self._hidden.add(change.name)
+            return False
+        return True
 
     def _announce(self, changes: list[Change]) -> list[Change]:
         with contextlib.suppress(OSError, UnavailableError):  # the launchers are ending the run
