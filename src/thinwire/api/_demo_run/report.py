@@ -11,7 +11,6 @@ from thinwire.report import svg
 from thinwire.report.charts import Axis, Chart, chart_pair, loss_axis
 from thinwire.report.curves import Curve
 from thinwire.report.pages import fill
-from thinwire.units import format_time
 
 _HEIGHTS = (300, 240)
 
@@ -51,7 +50,7 @@ def loss_over_time(rows: Sequence[Row]) -> list[Chart]:
         for row in rows
     ]
     longest = max(row.end.time for row in rows)
-    clock = Axis(title="time since the first step", high=longest, words=format_time)
+    clock = Axis(title="time since the first step", high=longest, words="{:g} s".format)
     losses = loss_axis([curve.mean for curve in curves], None)
     return chart_pair(curves, _styles(rows), clock, losses, _HEIGHTS, name="Loss over time")
 
