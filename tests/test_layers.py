@@ -91,9 +91,9 @@ RESERVED = {
         "run/_simulated/_ddp.py",
         "run/_unedited/_bypassed.py",
         "run/_unedited/_imposed.py",
-        "run/_unedited/_machine.py",
-        "run/_unedited/_sharding.py",
-        "run/_unedited/_workers.py",
+        "run/_unedited/one_machine/_machine.py",
+        "run/_unedited/sharding/_sharding.py",
+        "run/_unedited/one_machine/_workers.py",
         "run/_unedited/rank.py",
         "api/reproduce/_examples/train.py",  # a user's script, which the package only copies
         "api/_demo_run/script.py",  # a user's script too

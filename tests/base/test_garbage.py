@@ -7,8 +7,8 @@ import weakref
 import pytest
 
 from thinwire.hosts._files.interfaces import running_interface
-from thinwire.run._unedited._created import note_creations
 from thinwire.run._unedited._mailbox import Mailbox
+from thinwire.run._unedited.restarts._created import note_creations
 from thinwire.wire._deadlock import ScriptWatch
 
 

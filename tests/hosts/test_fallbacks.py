@@ -12,7 +12,7 @@ COMMON = """
 import os, sys, time, torch, torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 from thinwire.loop.core._timing import StepTimer
-from thinwire.run._unedited import restart
+from thinwire.run._unedited.restarts import restart
 restart._FIRST_SECONDS = 600.0  # on a busy machine
 dist.init_process_group("gloo")
 rank = dist.get_rank()

@@ -29,10 +29,10 @@ from thinwire.hosts._files import folder as launchers
 from thinwire.hosts._files.bundle import make_bundle
 from thinwire.hosts._files.leftovers import leftovers_in, removed_here
 from thinwire.hosts._files.on_demand import Offers
-from thinwire.run._unedited import _requests as requests
 from thinwire.run._unedited._mailbox import Mailbox
-from thinwire.run._unedited._one_folder import OneFolder
-from thinwire.run._unedited._requests import RECEIVED, UnavailableError
+from thinwire.run._unedited.one_folder import _requests as requests
+from thinwire.run._unedited.one_folder._one_folder import OneFolder
+from thinwire.run._unedited.one_folder._requests import RECEIVED, UnavailableError
 
 
 def write(folder, files):

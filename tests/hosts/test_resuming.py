@@ -6,7 +6,7 @@ import re
 import pytest
 import torch
 
-from thinwire.run._unedited._resuming import Load, Outcome, different_starts
+from thinwire.run._unedited.start._resuming import Load, Outcome, different_starts
 
 needs_accelerate = pytest.mark.skipif(
     not importlib.util.find_spec("accelerate"), reason="needs accelerate"

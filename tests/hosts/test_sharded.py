@@ -30,7 +30,8 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from network import Net
 from thinwire.loop.auto import _chooser
 from thinwire.loop.interface import running
-from thinwire.run._unedited import _sharding, restart
+from thinwire.run._unedited.restarts import restart
+from thinwire.run._unedited.sharding import _sharding
 restart._FIRST_SECONDS = 600.0  # on a busy machine
 host = int(os.environ["GROUP_RANK"])
 _sharding.loopback_id = lambda: str(host)

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.distributed]
 
 SCRIPT = """
 import os, signal, sys, time, torch, torch.distributed as dist
-from thinwire.run._unedited import _stopping
+from thinwire.run._unedited.lost_hosts import _stopping
 
 def save(*_):
     time.sleep(float(os.environ.get("SAVING", 0.5)))

@@ -50,7 +50,7 @@ class Pause(hf.TrainerCallback):
             time.sleep(600)
 
 # The first host would give a script that stands at one line five minutes to go on.
-sys.modules["thinwire.run._unedited._rescue"]._STILL_TURNS = 10
+sys.modules["thinwire.run._unedited.lost_hosts._rescue"]._STILL_TURNS = 10
 
 hf.set_seed(0)
 model = hf.AutoModelForCausalLM.from_pretrained(sys.argv[1])

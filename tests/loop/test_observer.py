@@ -189,7 +189,7 @@ def test_a_file_to_load_may_be_given_by_its_keyword(tmp_path):
 @pytest.mark.parametrize("listener", Listener)
 def test_each_listener_names_a_file_in_which_it_listens(listener):
     folder, _, name = listener.value.partition("/")
-    other = {"run": LOOP.parent / listener.value if "/" in name else UNEDITED / name}
+    other = {"run": LOOP.parent / listener.value if name.startswith("serve/") else UNEDITED / name}
     assert f"Listener.{listener.name}" in other.get(folder, LOOP / listener.value).read_text()
 
 

@@ -13,9 +13,9 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler, Subset
 
 import thinwire as tw
 from thinwire.errors import InputError
-from thinwire.run._unedited import _samples
-from thinwire.run._unedited._agreement import Facts, compare_ranks, source_of
-from thinwire.run._unedited._starting import describe_change
+from thinwire.run._unedited.start import _samples
+from thinwire.run._unedited.start._agreement import Facts, compare_ranks, source_of
+from thinwire.run._unedited.start._starting import describe_change
 
 X = torch.randn(400, 3, generator=torch.Generator().manual_seed(0))
 ROWS = [(x, number % 4) for number, x in enumerate(X[:200])]

@@ -8,15 +8,15 @@ import textwrap
 import pytest
 
 from thinwire.run._file_accesses import watch_own_files
-from thinwire.run._unedited._created import _Notes, _Originals, set_aside
 from thinwire.run._unedited._mailbox import Mailbox
+from thinwire.run._unedited.restarts._created import _Notes, _Originals, set_aside
 
 BEFORE = {"notes.txt": "mine", "runs/exp/log": "old", "output/.keep": "", "archive.bin": "x" * 99}
 
 RANK = """
 import contextlib, os, shutil, subprocess, sys, tempfile, urllib.request
 from pathlib import Path
-from thinwire.run._unedited._created import note_creations
+from thinwire.run._unedited.restarts._created import note_creations
 from thinwire.run._unedited._mailbox import Mailbox
 
 mailbox = Mailbox(sys.argv[1], 0)

@@ -11,8 +11,8 @@ import pytest
 import torch
 
 from thinwire.loop.interface import UnequalDataWarning
-from thinwire.run._unedited import _folder_order
 from thinwire.run._unedited._mailbox import Mailbox
+from thinwire.run._unedited.one_folder import _folder_order
 from thinwire.wire.store import host_store
 
 pytestmark = [pytest.mark.distributed, pytest.mark.slow]
@@ -21,7 +21,7 @@ COMMON = """
 import glob, json, os, random, time, numpy, torch, torch.distributed as dist
 from pathlib import Path
 from torch.utils.data import DataLoader, DistributedSampler, random_split
-from thinwire.run._unedited import _rescue
+from thinwire.run._unedited.lost_hosts import _rescue
 from thinwire.run._unedited._mailbox import Mailbox
 _rescue._WAITING_TURNS = 5
 rank = int(os.environ["RANK"])

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from thinwire.run._unedited.restart import describe_cause
+from thinwire.run._unedited.restarts.restart import describe_cause
 
 TRAINER = """\
 import contextlib, torch

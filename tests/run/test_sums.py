@@ -14,8 +14,8 @@ from unequal_ranks import Rows, unequal, wrapped
 import thinwire as tw
 from thinwire.collectives._backend.estimates import repeating_for_lost
 from thinwire.errors import PeerDiedError
-from thinwire.run._unedited._evaluations import Evaluations
-from thinwire.run._unedited._sums import Sums
+from thinwire.run._unedited.lost_hosts._evaluations import Evaluations
+from thinwire.run._unedited.lost_hosts._sums import Sums
 from thinwire.testing.processes import run_processes
 from thinwire.wire._lost import Decider, allow_lost_hosts
 

@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from thinwire.run._unedited._variables import Variables
+from thinwire.run._unedited.one_machine._variables import Variables
 
 
 @pytest.fixture(autouse=True)

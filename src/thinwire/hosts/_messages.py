@@ -28,7 +28,7 @@ from typing import Annotated
 
 import msgspec
 
-from thinwire.run._unedited._fallback import Fallback
+from thinwire.run._unedited.restarts._fallback import Fallback
 from thinwire.share._joiner.place import Place
 
 MAX_PROCESSES = 16

@@ -51,7 +51,7 @@ from thinwire.hosts._ranks.watch import (
     telling,
 )
 from thinwire.hosts._version import code_version
-from thinwire.run._unedited.restart import HAS_WORK
+from thinwire.run._unedited.restarts.restart import HAS_WORK
 from thinwire.run.program import Program
 from thinwire.wire._address import is_loopback
 from thinwire.wire._invitations.address import Address

@@ -1,7 +1,7 @@
 """Keeps the older files that a script overwrites, moves or removes, and puts them back.
 
-Simulations (`_simulated/_originals.py`) and restarts (`_unedited/_created.py`) each decide which
-files are worth a copy. The ranks and their launcher share one file of notes.
+Simulations (`_simulated/_originals.py`) and restarts (`_unedited/restarts/_created.py`) each decide
+which files are worth a copy. The ranks and their launcher share one file of notes.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import Literal, NamedTuple
 from thinwire._base.file_accesses import Access, Kind
 from thinwire._base.system.files import sole_writer
 from thinwire.run._file_accesses import place_in
-from thinwire.run._unedited._requests import SET_ASIDE
+from thinwire.run._unedited.one_folder._requests import SET_ASIDE
 
 SMALL = 1 << 20
 """Bytes up to which a copy costs nothing to speak of."""

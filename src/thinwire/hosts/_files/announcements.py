@@ -23,7 +23,7 @@ from thinwire.hosts._files import disk
 from thinwire.hosts._files.changes import Change, is_plain_name, parents_of
 from thinwire.hosts._files.copies import Copies
 from thinwire.run._unedited._mailbox import Mailbox
-from thinwire.run._unedited._requests import INTERVALS, UNSENT, UNSHOWN
+from thinwire.run._unedited.one_folder._requests import INTERVALS, UNSENT, UNSHOWN
 
 _LIST_EVERY = 0.5
 """Seconds between two lists of the held files outside collectives. One takes about 20 ms."""

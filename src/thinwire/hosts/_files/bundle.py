@@ -42,7 +42,7 @@ from thinwire.hosts._files.settings_files import is_settings, rewritten
 from thinwire.hosts._files.tables import Tables
 from thinwire.hosts._files.uses import Uses, pieces_of
 from thinwire.hosts._messages import File, Package
-from thinwire.run._unedited._requests import signature
+from thinwire.run._unedited.one_folder._requests import signature
 from thinwire.run.program import Program
 from thinwire.units import format_size
 

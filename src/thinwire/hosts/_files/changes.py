@@ -13,7 +13,7 @@ import msgspec
 
 from thinwire._base.system.sockets import hang_up
 from thinwire.hosts._files.leftovers import ESCAPES
-from thinwire.run._unedited import _requests as requests
+from thinwire.run._unedited.one_folder import _requests as requests
 
 Facts = tuple[int, int, int]
 """A file's size, and its times of modification and change in nanoseconds."""

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from thinwire.run._unedited._requests import CHECKPOINT_NAME, WEIGHTS
+from thinwire.run._unedited.one_folder._requests import CHECKPOINT_NAME, WEIGHTS
 
 _MAX_ENTRIES = 2000
 """Entries that are looked at below one folder. A data set may have millions."""

@@ -20,8 +20,8 @@ from thinwire._base.printing import printable
 from thinwire.hosts._files import disk
 from thinwire.hosts._files.changes import Change
 from thinwire.hosts._files.own_changes import OwnChanges
-from thinwire.run._unedited import _requests as requests
-from thinwire.run._unedited._requests import UNSENT, UnavailableError
+from thinwire.run._unedited.one_folder import _requests as requests
+from thinwire.run._unedited.one_folder._requests import UNSENT, UnavailableError
 
 _MAX_LINES = 5
 

@@ -18,7 +18,7 @@ from typing import Literal, NamedTuple
 import xxhash
 
 from thinwire._base.system import opened
-from thinwire.run._unedited._requests import FILE_NOTE, FOLDER_NOTE, OF_ONE_HOST
+from thinwire.run._unedited.one_folder._requests import FILE_NOTE, FOLDER_NOTE, OF_ONE_HOST
 
 MAX_HASHED = 4 << 20
 """Bytes up to which a polled file's content is compared, which takes a millisecond. Only the first

@@ -42,9 +42,15 @@ from thinwire._base.system.opened import has_events
 from thinwire.hosts._files.changes import Change, Facts, parents_of
 from thinwire.hosts._files.own_changes import OwnChanges
 from thinwire.hosts._files.transfers import Transfers
-from thinwire.run._unedited import _requests as requests
 from thinwire.run._unedited._mailbox import Mailbox
-from thinwire.run._unedited._requests import INTERVALS, LOOKS, WEIGHTS, UnavailableError, Use
+from thinwire.run._unedited.one_folder import _requests as requests
+from thinwire.run._unedited.one_folder._requests import (
+    INTERVALS,
+    LOOKS,
+    WEIGHTS,
+    UnavailableError,
+    Use,
+)
 from thinwire.wire._invitations.address import Address
 from thinwire.wire._invitations.listener import Listener
 

@@ -40,9 +40,9 @@ from thinwire.hosts._files.folder import Folder
 from thinwire.hosts._files.listing import some
 from thinwire.hosts._files.on_demand import Offers
 from thinwire.hosts._files.own_changes import link_target
-from thinwire.run._unedited import _requests as requests
 from thinwire.run._unedited._mailbox import Mailbox
-from thinwire.run._unedited._requests import (
+from thinwire.run._unedited.one_folder import _requests as requests
+from thinwire.run._unedited.one_folder._requests import (
     HELD,
     WEIGHTS,
     WITHOUT_CONTENT,

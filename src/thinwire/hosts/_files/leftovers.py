@@ -20,7 +20,7 @@ from thinwire.hosts._files.contents import digest_of
 from thinwire.hosts._files.listing import some
 from thinwire.hosts._files.selection import MAX_FILES, Selection, is_text
 from thinwire.hosts._messages import File
-from thinwire.run._unedited._requests import SET_ASIDE
+from thinwire.run._unedited.one_folder._requests import SET_ASIDE
 
 _CHECKPOINT = re.compile(r"checkpoint[-_]\d+|\d+-step-\d+-[0-9a-f]+|.+\.ckpt")
 """The names of the Trainer's, Accelerate's, thinwire's and Lightning's. Each host has its own part

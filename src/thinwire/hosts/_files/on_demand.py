@@ -23,7 +23,7 @@ from thinwire.hosts._files.listing import send_options, some
 from thinwire.hosts._files.remarks import place_to_send
 from thinwire.hosts._files.selection import Selection, is_output_folder
 from thinwire.hosts._files.uses import pieces_of
-from thinwire.run._unedited._requests import OF_ONE_HOST, WEIGHTS, Use, form_of
+from thinwire.run._unedited.one_folder._requests import OF_ONE_HOST, WEIGHTS, Use, form_of
 
 _MAX_NAMES = 6
 

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from thinwire._base.system.opened import Hold
 from thinwire.hosts._files.changes import COMMON, OWN, Author, Change, Stake, parents_of
 from thinwire.hosts._files.disk import MAX_HASHED, Disk, Found
-from thinwire.run._unedited._requests import Use
+from thinwire.run._unedited.one_folder._requests import Use
 
 _OF_TREE = ("remove", "move", "replace", "command")
 """The uses that reach all paths below a folder."""

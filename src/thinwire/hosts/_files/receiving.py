@@ -36,7 +36,7 @@ from thinwire.hosts._files.selection import MAX_BYTES, MAX_FILES
 from thinwire.hosts._files.sending import SMALL, host_name
 from thinwire.hosts._messages import File, Hello, Offer, Wanted
 from thinwire.hosts._version import code_version
-from thinwire.run._unedited._requests import RECEIVED, SET_ASIDE
+from thinwire.run._unedited.one_folder._requests import RECEIVED, SET_ASIDE
 from thinwire.units import format_size
 
 _LOCK = ".thinwire-lock"

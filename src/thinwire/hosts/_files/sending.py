@@ -22,7 +22,7 @@ from thinwire.hosts._files.contents import digest_of
 from thinwire.hosts._files.listing import headed, total
 from thinwire.hosts._messages import Alive, File, Hello, Offer, Wanted
 from thinwire.hosts._version import describe_mismatch
-from thinwire.run._unedited._requests import signature
+from thinwire.run._unedited.one_folder._requests import signature
 
 ANSWER = 3600.0
 """Seconds that a joiner has to read the list, to answer, and to look at what it already has."""

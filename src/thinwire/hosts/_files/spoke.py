@@ -21,9 +21,9 @@ from thinwire.errors import RendezvousError
 from thinwire.hosts._files.changes import NOT_OFFERED, Change, Peer, is_plain_name, key_of
 from thinwire.hosts._files.folder import Folder
 from thinwire.hosts._files.selection import is_data
-from thinwire.run._unedited import _requests as requests
 from thinwire.run._unedited._mailbox import Mailbox
-from thinwire.run._unedited._requests import WITHOUT_CONTENT, UnavailableError, Use
+from thinwire.run._unedited.one_folder import _requests as requests
+from thinwire.run._unedited.one_folder._requests import WITHOUT_CONTENT, UnavailableError, Use
 
 _OF_USERS_FOLDER = 100_000
 """Entries that are followed from the start in a folder that a joiner's user has filled."""

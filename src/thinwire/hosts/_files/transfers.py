@@ -26,8 +26,13 @@ from thinwire.hosts._files.announcements import Announcements
 from thinwire.hosts._files.changes import GIVEN, Change, Stake, Version
 from thinwire.hosts._files.contents import digest_of
 from thinwire.hosts._files.sending import tell_of_transfer
-from thinwire.run._unedited import _requests as requests
-from thinwire.run._unedited._requests import UNSENT, WEIGHTS, RefusedError, UnavailableError
+from thinwire.run._unedited.one_folder import _requests as requests
+from thinwire.run._unedited.one_folder._requests import (
+    UNSENT,
+    WEIGHTS,
+    RefusedError,
+    UnavailableError,
+)
 from thinwire.units import format_size
 
 PIECE = 1 << 20

@@ -24,10 +24,10 @@ from thinwire.hosts._channel import EndedError, StoppedError
 from thinwire.hosts._files.folder import Folder
 from thinwire.hosts._messages import MAX_PROCESSES, Ready
 from thinwire.hosts._ranks.placement import Placement, ranks_of
-from thinwire.run._unedited._created import set_aside
 from thinwire.run._unedited._disk import full_disk
 from thinwire.run._unedited._mailbox import TIME_TO_SAVE, Failure, Mailbox
-from thinwire.run._unedited.restart import clean_run_folder
+from thinwire.run._unedited.restarts._created import set_aside
+from thinwire.run._unedited.restarts.restart import clean_run_folder
 from thinwire.wire._address import host_id
 
 RANK = (sys.executable, "-m", "thinwire", "run")

@@ -21,8 +21,8 @@ from thinwire.hosts._files.listing import counted
 from thinwire.hosts._messages import Advice, Again, Alive, Done, Failed, Halt, Note, Start, Weights
 from thinwire.hosts._ranks.pause import Pause
 from thinwire.hosts._ranks.ranks import OF_RANKS, Ranks, TerminatedError, signal_behind
-from thinwire.run._unedited._fallback import Fallback
 from thinwire.run._unedited._mailbox import MAX_ERROR, TIME_TO_SAVE
+from thinwire.run._unedited.restarts._fallback import Fallback
 
 NOTICE = 10.0
 """Seconds of silence after which the user is told."""

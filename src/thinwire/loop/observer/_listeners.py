@@ -13,16 +13,18 @@ from enum import Enum
 class Listener(Enum):
     """A feature that follows the script. The value is its file."""
 
-    START = "run/_starting.py"  # seeds the ranks, and compares their data at the first pass
-    RESUMING = "run/_resuming.py"  # stops ranks that have loaded different checkpoints
+    START = "run/start/_starting.py"  # seeds the ranks, and compares their data at the first pass
+    RESUMING = "run/start/_resuming.py"  # stops ranks that have loaded different checkpoints
     LAUNCHER = "run/rank.py"  # refuses a script that trains where no method can act
     OWN_EXCHANGE = "run/_updates.py"  # finds one that sums its gradients by itself instead
     BYPASSED = "run/_bypassed.py"  # tells of its passes, if it never calls its DDP wrapper
     HOOKING = "run/_imposed.py"  # gives each DDP or sharded model the method, and logs the loss
-    GOING_ON = "run/_going_on.py"  # lets the run go on without a lost joiner
-    RESCUE = "run/_rescue.py"  # saves the weights if it can't
-    STOPPING = "run/_stopping.py"  # saves them when the run is stopped, unless the script does
-    ONE_DISK = "run/_one_folder.py"  # lets each rank read what the others have written
+    GOING_ON = "run/lost_hosts/_going_on.py"  # lets the run go on without a lost joiner
+    RESCUE = "run/lost_hosts/_rescue.py"  # saves the weights if it can't
+    STOPPING = (
+        "run/lost_hosts/_stopping.py"  # saves them at a stop, unless the script does
+    )
+    ONE_DISK = "run/one_folder/_one_folder.py"  # lets each rank read what the others have written
     SERVED = "run/serve/pacing.py"  # trains for a server
     OPTIMIZERS = "hooks/_script.py"  # follows the script's optimizers, and resumes their state
     SHARDS = "hooks/_sharded.py"  # passes gradients between FSDP's DTensors and the method

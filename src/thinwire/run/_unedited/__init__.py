@@ -1,1 +1,4 @@
-"""A rank of a script that has no line of thinwire: its start, its method and its end."""
+"""A rank of a script that has no line of thinwire: its start, its method and its end.
+
+`rank.py` runs the script, and `_imposed.py` gives it the method. Each folder has a further subject.
+"""

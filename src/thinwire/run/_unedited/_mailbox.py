@@ -51,7 +51,7 @@ from thinwire._base.observing import one_line
 from thinwire._base.system.files import replace
 from thinwire.errors import InputError, PeerDiedError, ThinwireError, WorkerFailedError
 from thinwire.run._unedited._disk import full_disk_behind
-from thinwire.run._unedited._fallback import Fallback, Level
+from thinwire.run._unedited.restarts._fallback import Fallback, Level
 
 TIME_TO_SAVE = 30.0
 """Seconds that a script has after a signal, as under torchrun."""

@@ -53,21 +53,12 @@ from thinwire.loop.interface import (
 from thinwire.loop.launch import Launch, current_launch, set_launch
 from thinwire.methods.table import python_arguments
 from thinwire.run._unedited._bypassed import BypassedWrapper
-from thinwire.run._unedited._fallback import Fallback, Level
 from thinwire.run._unedited._frameworks import allow_any_device, place_frameworks
-from thinwire.run._unedited._going_on import GoingOn
 from thinwire.run._unedited._imposed import SHARDED_METHODS, has_imposed, impose, leave_to_script
-from thinwire.run._unedited._machine import Machine
 from thinwire.run._unedited._mailbox import TIME_TO_SAVE, Mailbox
 from thinwire.run._unedited._report import RunReport
-from thinwire.run._unedited._rescue import Rescue
-from thinwire.run._unedited._sharding import KEEP_SHARDING, HostSharding
-from thinwire.run._unedited._starting import Start
-from thinwire.run._unedited._stopping import Stopping
 from thinwire.run._unedited._updates import OwnExchange, watch_updates
 from thinwire.run._unedited._warnings import show_warnings_once
-from thinwire.run._unedited._worker_process import Job
-from thinwire.run._unedited._workers import Workers
 from thinwire.run._unedited.children import (
     Handover,
     keep_launchers_here,
@@ -75,7 +66,16 @@ from thinwire.run._unedited.children import (
     refuse_group,
     this_program,
 )
-from thinwire.run._unedited.restart import WARM_UP_STEPS, Restart, request_restart
+from thinwire.run._unedited.lost_hosts._going_on import GoingOn
+from thinwire.run._unedited.lost_hosts._rescue import Rescue
+from thinwire.run._unedited.lost_hosts._stopping import Stopping
+from thinwire.run._unedited.one_machine._machine import Machine
+from thinwire.run._unedited.one_machine._worker_process import Job
+from thinwire.run._unedited.one_machine._workers import Workers
+from thinwire.run._unedited.restarts._fallback import Fallback, Level
+from thinwire.run._unedited.restarts.restart import WARM_UP_STEPS, Restart, request_restart
+from thinwire.run._unedited.sharding._sharding import KEEP_SHARDING, HostSharding
+from thinwire.run._unedited.start._starting import Start
 from thinwire.run.program import Program
 from thinwire.run.settings import MethodSpec
 from thinwire.run.split._miniature import is_out_of_memory

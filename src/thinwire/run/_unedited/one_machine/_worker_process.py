@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from thinwire.run._unedited._mailbox import TURN
-from thinwire.run._unedited._variables import Changes
+from thinwire.run._unedited.one_machine._variables import Changes
 from thinwire.run.program import Program
 
 _COMMAND = (sys.executable, "-m", "thinwire", "run", "--worker")

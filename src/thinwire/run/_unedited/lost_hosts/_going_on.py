@@ -33,10 +33,10 @@ from thinwire.loop.interface import (
 from thinwire.methods import SSGD, Auto, load_method
 from thinwire.methods._going_on import goes_on
 from thinwire.report.words import join_words
-from thinwire.run._unedited._evaluations import Evaluations
 from thinwire.run._unedited._mailbox import File, Job, Mailbox
-from thinwire.run._unedited._rescue import Rescue
-from thinwire.run._unedited._sums import Sums
+from thinwire.run._unedited.lost_hosts._evaluations import Evaluations
+from thinwire.run._unedited.lost_hosts._rescue import Rescue
+from thinwire.run._unedited.lost_hosts._sums import Sums
 from thinwire.wire._lost import Decider, allow_lost_hosts
 
 _REASON_WAIT = 3.0

@@ -22,8 +22,8 @@ from thinwire.loop.interface import (
     UnequalDataWarning,
     warn_of_unequal,
 )
-from thinwire.run._unedited._resuming import Load
-from thinwire.run._unedited._samples import (
+from thinwire.run._unedited.start._resuming import Load
+from thinwire.run._unedited.start._samples import (
     Row,
     common_rows,
     moved_sample,

@@ -17,10 +17,10 @@ from urllib.parse import urlparse
 from thinwire._base.importing import when_imported
 from thinwire._base.patching import patch
 from thinwire.errors import InputError
-from thinwire.run._unedited._created import note_creations
-from thinwire.run._unedited._fallback import Fallback, Level
 from thinwire.run._unedited._mailbox import Mailbox
-from thinwire.run._unedited.restart import request_restart
+from thinwire.run._unedited.restarts._created import note_creations
+from thinwire.run._unedited.restarts._fallback import Fallback, Level
+from thinwire.run._unedited.restarts.restart import request_restart
 
 _C10D = "torch.distributed.distributed_c10d"
 
@@ -73,7 +73,7 @@ def _run_in_pool(process: Any, folder: str, rank: int | None) -> None:
             raise error
 
     def on_rendezvous(plain: Any, *args: Any, **kwargs: Any) -> Any:
-        from thinwire.run._unedited._machine import group_number
+        from thinwire.run._unedited.one_machine._machine import group_number
 
         given = inspect.signature(plain).bind(*args, **kwargs).arguments
         check(group_number("world_size", given, urlparse(given["url"])))
@@ -124,7 +124,7 @@ def _run(process: Any, worker: str, size: int, variables: Any) -> None:
 
 def _allow_any_gpu(size: int, torch: Any) -> None:
     """Or a worker would fail at another host's GPU, before any has opened the group."""
-    from thinwire.run._unedited._gpus import renumber_functions, renumber_tensors
+    from thinwire.run._unedited.one_machine._gpus import renumber_functions, renumber_tensors
 
     if 0 < (count := torch.cuda.device_count()) < size:
         renumber_functions(lambda index: index % count)

@@ -35,10 +35,10 @@ from thinwire._base.patching import patch
 from thinwire._base.system.kind import HAS_LIBUV
 from thinwire._base.torch_internals import code_that_asks, fold_in_graphs
 from thinwire.errors import InputError
-from thinwire.run._unedited._fallback import Fallback, Level
-from thinwire.run._unedited._gpus import caller, renumber_functions, renumber_tensors
 from thinwire.run._unedited._mailbox import TURN, Mailbox
-from thinwire.run._unedited.restart import request_restart
+from thinwire.run._unedited.one_machine._gpus import caller, renumber_functions, renumber_tensors
+from thinwire.run._unedited.restarts._fallback import Fallback, Level
+from thinwire.run._unedited.restarts.restart import request_restart
 from thinwire.wire._address import names_loopback
 from thinwire.wire._place import hide_place, local_rank, place_from_environment
 

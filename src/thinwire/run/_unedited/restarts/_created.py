@@ -32,7 +32,7 @@ from thinwire._base.system.files import appending, open_descriptor
 from thinwire.run._file_accesses import listed, place_in, watch_own_files
 from thinwire.run._originals import SMALL, Keeper, discard, has_changed, read_notes, settle
 from thinwire.run._unedited._mailbox import Mailbox
-from thinwire.run._unedited._requests import SET_ASIDE
+from thinwire.run._unedited.one_folder._requests import SET_ASIDE
 
 _DOWNLOADS = re.compile(r"download|urlretrieve|extract_(archive|member)|://|\b(tar|unzip)\b")
 """Is searched in the names of the calling functions, and in a command line."""

@@ -43,7 +43,10 @@ from thinwire._base.patching import patch
 from thinwire.errors import InputError, ThinwireError
 from thinwire.loop.interface import Listener, observer
 from thinwire.run._spawning import guard_loader_workers
-from thinwire.run._unedited._calls import (
+from thinwire.run._unedited._mailbox import TURN, Mailbox
+from thinwire.run._unedited.children import Handover
+from thinwire.run._unedited.one_folder._one_folder import meet_ranks
+from thinwire.run._unedited.one_machine._calls import (
     Line,
     Remotes,
     copy_of,
@@ -52,16 +55,13 @@ from thinwire.run._unedited._calls import (
     serve_objects,
     unpack,
 )
-from thinwire.run._unedited._fallback import Fallback, Level
-from thinwire.run._unedited._machine import Machine
-from thinwire.run._unedited._mailbox import TURN, Mailbox
-from thinwire.run._unedited._one_folder import meet_ranks
-from thinwire.run._unedited._probe import start_in_pool, start_probed
-from thinwire.run._unedited._seeding import SEED, workers_seed
-from thinwire.run._unedited._variables import Changes, Variables
-from thinwire.run._unedited._worker_process import Job, Order
-from thinwire.run._unedited.children import Handover
-from thinwire.run._unedited.restart import request_restart
+from thinwire.run._unedited.one_machine._machine import Machine
+from thinwire.run._unedited.one_machine._probe import start_in_pool, start_probed
+from thinwire.run._unedited.one_machine._variables import Changes, Variables
+from thinwire.run._unedited.one_machine._worker_process import Job, Order
+from thinwire.run._unedited.restarts._fallback import Fallback, Level
+from thinwire.run._unedited.restarts.restart import request_restart
+from thinwire.run._unedited.start._seeding import SEED, workers_seed
 from thinwire.run.program import Program
 from thinwire.wire._waiting import is_meeting
 from thinwire.wire.store import launchers_store

@@ -26,7 +26,7 @@ from typing import Any, Self
 
 from thinwire._base.patching import Patch, patch
 from thinwire.loop.interface import UnequalDataWarning
-from thinwire.run._unedited import _questions
+from thinwire.run._unedited.one_folder import _questions
 
 _TOPIC = "thinwire/listings"
 

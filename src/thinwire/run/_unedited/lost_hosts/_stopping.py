@@ -22,7 +22,7 @@ from thinwire._base.system.signals import CAN_INTERRUPT, TERMINATE
 from thinwire.loop import rank
 from thinwire.loop.interface import Listener, items_in, observer
 from thinwire.run._unedited._mailbox import TIME_TO_SAVE, Job, Mailbox
-from thinwire.run._unedited._rescue import Rescue
+from thinwire.run._unedited.lost_hosts._rescue import Rescue
 
 _LINGER = 5.0
 """Seconds for the method's end. Until then a slower rank can finish its step and save. But a rank

@@ -36,10 +36,18 @@ from thinwire._base.patching import patch, substitute
 from thinwire._base.system.kind import in_forked_children
 from thinwire._base.system.opened import borrow_notifications, has_events
 from thinwire.loop.interface import Collective, Listener, observer
-from thinwire.run._unedited import _requests as requests
-from thinwire.run._unedited._folder_order import Listing, patch_os
 from thinwire.run._unedited._mailbox import Mailbox
-from thinwire.run._unedited._requests import HELD, INTERVALS, LOOKS, UNSENT, UNSHOWN, Setup, Use
+from thinwire.run._unedited.one_folder import _requests as requests
+from thinwire.run._unedited.one_folder._folder_order import Listing, patch_os
+from thinwire.run._unedited.one_folder._requests import (
+    HELD,
+    INTERVALS,
+    LOOKS,
+    UNSENT,
+    UNSHOWN,
+    Setup,
+    Use,
+)
 from thinwire.wire._waiting import is_waiting, waits_for_ranks
 
 _USES: dict[str, tuple[Use | None, ...]] = {
@@ -65,7 +73,7 @@ _NOTES = requests.FILE_NOTE, requests.FOLDER_NOTE
 _WRAPPERS = (
     "thinwire._base.patching",
     "thinwire.loop.observer._events",
-    "thinwire.run._unedited._folder_order",
+    "thinwire.run._unedited.one_folder._folder_order",
     __name__,
 )
 _NOT_THE_SCRIPT = ("thinwire.", "importlib", "pkgutil", "pkg_resources", "linecache")

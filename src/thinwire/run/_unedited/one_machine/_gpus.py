@@ -37,7 +37,7 @@ _MOVES = ("to", "cuda", "_parse_to")
 _CLASSES = ("Generator", "Stream", "Event")
 """torch's classes in C++ that take a device first, and ask no mode."""
 
-_WRAPPERS = ("thinwire._base.patching", "thinwire.run._unedited._machine", __name__)
+_WRAPPERS = ("thinwire._base.patching", "thinwire.run._unedited.one_machine._machine", __name__)
 
 
 def caller() -> FrameType:

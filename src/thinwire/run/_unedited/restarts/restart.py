@@ -18,9 +18,9 @@ from thinwire._base.log.quoting import traceback_of
 from thinwire._base.observing import one_line
 from thinwire._base.own_code import is_programs, is_scripts_own
 from thinwire.errors import PeerDiedError, ThinwireError, WorkerFailedError
-from thinwire.run._unedited._created import discard_originals, note_creations
-from thinwire.run._unedited._fallback import Fallback, Level
 from thinwire.run._unedited._mailbox import MAX_ERROR, TURN, Failure, Mailbox
+from thinwire.run._unedited.restarts._created import discard_originals, note_creations
+from thinwire.run._unedited.restarts._fallback import Fallback, Level
 
 _FIRST_UPDATES = 10
 _FIRST_SECONDS = 60.0

@@ -52,7 +52,7 @@ from thinwire.loop.interface import (
 )
 from thinwire.run._unedited._disk import full_disk_behind
 from thinwire.run._unedited._mailbox import TURN, Job, Mailbox
-from thinwire.run._unedited._shard_files import ShardFiles
+from thinwire.run._unedited.sharding._shard_files import ShardFiles
 from thinwire.wire._lost import needs_lost_rank
 from thinwire.wire._place import local_rank
 from thinwire.wire._waiting import is_meeting, is_waiting

@@ -26,12 +26,16 @@ from thinwire.loop.interface import (
     schedule_watchers,
     sharded_loaders,
 )
-from thinwire.run._unedited._agreement import Facts, Source, compare_ranks, source_of
-from thinwire.run._unedited._folder_order import FirstHostsOrder, answer_listings, roots_of
 from thinwire.run._unedited._mailbox import Mailbox
-from thinwire.run._unedited._one_folder import follow_script
-from thinwire.run._unedited._resuming import Resuming
-from thinwire.run._unedited._seeding import Seeding, launchers_seed
+from thinwire.run._unedited.one_folder._folder_order import (
+    FirstHostsOrder,
+    answer_listings,
+    roots_of,
+)
+from thinwire.run._unedited.one_folder._one_folder import follow_script
+from thinwire.run._unedited.start._agreement import Facts, Source, compare_ranks, source_of
+from thinwire.run._unedited.start._resuming import Resuming
+from thinwire.run._unedited.start._seeding import Seeding, launchers_seed
 from thinwire.wire._place import local_rank
 from thinwire.wire._waiting import meets_all_ranks
 from thinwire.wire.store import launchers_store

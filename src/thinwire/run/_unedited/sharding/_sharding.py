@@ -58,10 +58,10 @@ from thinwire.loop.interface import (
 )
 from thinwire.loop.launch import current_launch, set_launch
 from thinwire.planner.measure.host import memory_facts
-from thinwire.run._unedited._fallback import Fallback, Level
 from thinwire.run._unedited._imposed import begin_hook
 from thinwire.run._unedited._mailbox import Mailbox
-from thinwire.run._unedited.restart import Restart, request_restart
+from thinwire.run._unedited.restarts._fallback import Fallback, Level
+from thinwire.run._unedited.restarts.restart import Restart, request_restart
 from thinwire.run.split.unedited import is_language_model
 from thinwire.units import format_size, format_time
 

@@ -1,0 +1,1 @@
+"""Goes on without a lost joiner, or saves the weights when a host is lost or stopped."""

@@ -1,0 +1,1 @@
+"""Starts all ranks again in another way, while that loses no work."""

@@ -1,0 +1,1 @@
+"""Keeps FSDP's shards inside each host, and puts them together for a rescue."""
