@@ -101,7 +101,7 @@ def test_machines_that_come_and_go_are_refused(thinwire, tmp_path):
         ("simulate t.py", ("three-pcs", 0, ())),
         ("simulate office --workers 2 t.py --lr 1 -h", ("office", 2, ("--lr", "1", "-h"))),
         ("simulate t.py -c office -- --workers 4", ("office", 0, ("--workers", "4"))),
-        ("run --cluster office --workers 2 t.py --seed 4", ("office", 2, ("--seed", "4"))),
+        ("simulate --cluster office --workers 2 t.py -- --seed 4", ("office", 2, ("--seed", "4"))),
     ],
 )
 def test_the_scripts_arguments_are_told_from_ours(thinwire, monkeypatch, line, meant):

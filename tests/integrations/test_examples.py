@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.distributed, pytest.mark.slow, pytest.mark.usefixtures
 EXAMPLES = Path(__file__).parents[2] / "examples"
 TORCHRUN = ["-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1",
             "--nproc-per-node", "2"]  # fmt: skip
-VIRTUAL = ["-m", "thinwire", "run", "--cluster", "office", "--workers", "2", "--out", "virtual"]
+VIRTUAL = ["-m", "thinwire", "simulate", "office", "--workers", "2", "--out", "virtual"]
 
 CASES = {
     "train_digits_accelerate.py": (["--epochs", "2"], []),

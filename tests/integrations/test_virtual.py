@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.distributed, pytest.mark.slow]
 
 TORCHRUN = ["torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1",
             "--nproc-per-node", "2"]  # fmt: skip
-VIRTUAL = ["thinwire", "run", "--cluster", "office", "--workers", "2", "--out", "run"]
+VIRTUAL = ["thinwire", "simulate", "office", "--workers", "2", "--out", "run"]
 
 SCRIPT = """
 import contextlib

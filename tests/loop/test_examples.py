@@ -53,7 +53,7 @@ def test_an_example_ends_on_real_processes_with_the_bits_of_the_virtual_cluster(
     command = [EXAMPLES / example, *SMALL[example], "--method", method]
     start(tmp_path, *TORCHRUN, "--nproc-per-node", "2", *command, THINWIRE_RECORD="real")
     start(
-        tmp_path, "-m", "thinwire", "run", "--cluster", "office", "--workers", "2",
+        tmp_path, "-m", "thinwire", "simulate", "office", "--workers", "2",
         "--out", "virtual", *command,
     )  # fmt: skip
     real, virtual = run_of(tmp_path / "real"), run_of(tmp_path / "virtual")

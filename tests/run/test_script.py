@@ -120,7 +120,7 @@ for name, words in json.loads(sys.argv[1]).items():
         kept = os.open(f"{name}.{stream}", os.O_WRONLY | os.O_CREAT)
         os.dup2(kept, number)
         os.close(kept)
-    sys.argv = ["thinwire", "run", "--cluster", "office", "--out", name, *words]
+    sys.argv = ["thinwire", "simulate", "office", "--out", name, *words]
     code = _code()
     with open(f"{name}.code", "w") as file:
         file.write(str(code))
@@ -155,7 +155,7 @@ def start(folder: Path, *command: str | Path) -> subprocess.CompletedProcess[str
 
 
 def virtual(folder: Path, *arguments: str | Path) -> subprocess.CompletedProcess[str]:
-    return start(folder, *THINWIRE, "run", "--cluster", "office", *arguments)
+    return start(folder, *THINWIRE, "simulate", "office", *arguments)
 
 
 def script(folder: Path, text: str) -> Path:
@@ -193,14 +193,14 @@ def test_every_synchronous_method_ends_as_under_torchrun_to_the_bit(size: int, t
     file = script(tmp_path, f"CASES = {own!r}\n{EVERY_METHOD}")
     real = results(tmp_path / "real", size, *TORCHRUN, str(size), file)
     assert real[0].count("\n") == len(own)
-    words = [*THINWIRE, "run", "-c", "office", "--workers", str(size), file]
+    words = [*THINWIRE, "simulate", "office", "--workers", str(size), file]
     assert results(tmp_path / "virtual", size, *words) == real
 
 
 def test_the_example_ends_as_under_torchrun_and_learns(tmp_path: Path):
     arguments = ["--epochs", "5"]
     printed = []
-    launchers = [*TORCHRUN, "3"], [*THINWIRE, "run", "-c", "office", "--workers", "3"]
+    launchers = [*TORCHRUN, "3"], [*THINWIRE, "simulate", "office", "--workers", "3"]
     for command in launchers:
         done = start(tmp_path, *command, EXAMPLE, *arguments)
         assert done.returncode == 0, done.stderr
@@ -365,7 +365,7 @@ sys.exit(0)
 
 
 def test_a_script_finds_itself_where_torchrun_would_have_put_it(tmp_path: Path):
-    done = virtual(tmp_path, "--workers", "2", script(tmp_path, PLAIN), "--cluster", "mine")
+    done = virtual(tmp_path, "--workers", "2", script(tmp_path, PLAIN), "--", "--cluster", "mine")
     assert done.returncode == 0, done.stdout + done.stderr
     for rank in range(2):
         assert (tmp_path / f"left-open-{rank}").read_text() == "written " * 4
@@ -420,7 +420,7 @@ def until(condition: Callable[[], bool], seconds: float = 60.0) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
 def test_whatever_ends_the_starter_no_process_is_left(number: signal.Signals, tmp_path: Path):
-    words = [*THINWIRE, "run", "-c", "office", "--workers", "3", "--out", "out"]
+    words = [*THINWIRE, "simulate", "office", "--workers", "3", "--out", "out"]
     process = subprocess.Popen(
         [*words, str(script(tmp_path, MISHAPS)), "sleep"],
         cwd=tmp_path,

@@ -68,8 +68,6 @@ class RunCommand(TyperCommand):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """See click."""
-        given = any(a in ("--cluster", "-c") or a.startswith("--cluster=") for a in args)
-        ctx.allow_interspersed_args = not given
         if (start := self._program_at(ctx, args)) is not None:
             ctx.meta[OWN_WORDS] = args[:start]
             args = [*args[:start], "--", *args[start:]]

@@ -52,10 +52,6 @@ def run(
             "`thinwire join` command for the others.",
         ),
     ] = None,
-    cluster: Annotated[str, typer.Option("--cluster", "-c", hidden=True)] = "",
-    workers: Annotated[int, typer.Option(min=0, hidden=True)] = 0,
-    link_model: Annotated[str, typer.Option(hidden=True)] = "fair",
-    deadline: Annotated[float, typer.Option(min=1.0, hidden=True)] = 1800.0,
     method: Annotated[
         str,
         typer.Option(
@@ -224,11 +220,6 @@ def run(
         from thinwire.run._unedited.rank import run_worker
 
         return run_worker()
-    if cluster:  # the same as `simulate`; the manual of 0.11.0 shows it, so it stays for a release
-        refuse_others(context, _SCRIPT_OPTIONS, "with --cluster, which runs a script")
-        from thinwire.cli.simulating import simulate_script
-
-        return simulate_script(what or [], cluster, workers, link_model, deadline, seed, out)
     if split and context.get_parameter_source("method") is ParameterSource.COMMANDLINE:
         raise _both(method)
     if verbose:
@@ -247,7 +238,7 @@ def run(
             raise InputError(f"--{name.replace('_', '-')} has no effect without --hosts")
     if what and is_program(what[0]):
         return _run_program(context, what, method, interface, out)
-    refuse_others(context, _TASK_OPTIONS, "without --cluster, which would run a script")
+    refuse_others(context, _TASK_OPTIONS, "without a script")
     from thinwire.run._tasks.real import Running, run_here, start_processes
 
     request = Running(
@@ -268,7 +259,6 @@ def run(
     return run_here(request)
 
 
-_SCRIPT_OPTIONS = ("what", "cluster", "workers", "link_model", "deadline", "seed", "out")
 _TASK_OPTIONS = ("what", "method", "task", "data", "processes", "seed", "set_", "config", "out",
                  "interface", "device", "resume", "predict")  # fmt: skip
 

@@ -72,29 +72,21 @@ def simulate(
         thinwire simulate office --workers 4 train.py --epochs 5
     """
     cluster, command = cluster_and_script(what, cluster)
-    if command and not cluster:
-        progress().print(f"No cluster is named, so the preset {example.CLUSTER} is simulated.")
-    return simulate_script(
-        command, cluster or example.CLUSTER, workers, link_model, deadline, seed, out
-    )
-
-
-def simulate_script(
-    what: list[str],
-    cluster: str,
-    workers: int,
-    link_model: str,
-    deadline: float,
-    seed: int,
-    out: Path | None,
-) -> int:
-    """Run `what`, a script and its arguments; also for `thinwire run --cluster`."""
-    if not what:
+    if not command:
         raise click.UsageError("Missing argument 'SCRIPT': as in thinwire simulate office train.py")
+    if not cluster:
+        cluster = example.CLUSTER
+        progress().print(f"No cluster is named, so the preset {cluster} is simulated.")
     one_thread_a_rank()
     from thinwire.api import _jobs
 
     _jobs.simulate_script(
-        what, cluster, workers=workers, link_model=link_model, seed=seed, deadline=deadline, out=out
+        command,
+        cluster,
+        workers=workers,
+        link_model=link_model,
+        seed=seed,
+        deadline=deadline,
+        out=out,
     )
     return 0
