@@ -53,14 +53,13 @@ def run(
         ),
     ] = None,
     method: Annotated[
-        str,
+        str | None,
         typer.Option(
             help="The training method. Settings follow colons, as in gtopk:density=0.03. "
             "NAME:paper gives the paper's form. "
-            "Default: a script's own method, or else auto. A task's default is ssgd.",
-            show_default=False,
+            "Default: a script's own method, or else auto. A task's default is ssgd."
         ),
-    ] = "ssgd",
+    ] = None,
     parts: Annotated[
         str | None,
         typer.Option(
@@ -220,7 +219,7 @@ def run(
         from thinwire.run._unedited.rank import run_worker
 
         return run_worker()
-    if split and context.get_parameter_source("method") is ParameterSource.COMMANDLINE:
+    if split and method is not None:
         raise _both(method)
     if verbose:
         os.environ[VERBOSE] = "1"
@@ -243,7 +242,7 @@ def run(
 
     request = Running(
         cluster=_one_cluster(what or []),
-        method=method,
+        method="ssgd" if method is None else method,
         task=task,
         data=data,
         seed=seed,
@@ -279,11 +278,10 @@ def _run_on_hosts(context: typer.Context, words: list[str]) -> int:
     from thinwire.hosts.first import Hosting, host_run
 
     _tell_of_late_options(context, words)
-    has_method = context.get_parameter_source("method") is ParameterSource.COMMANDLINE
     request = Hosting(
         hosts=given["hosts"],
         command=words,
-        method=given["method"] if has_method else None,
+        method=given["method"],
         parts=given["parts"],
         options=[f"--{name.replace('_', '-')}" for name in _FOR_ALL_RANKS if given.get(name)],
         out=Path(given["out"]) if given["out"] else None,
@@ -302,15 +300,14 @@ def _run_on_hosts(context: typer.Context, words: list[str]) -> int:
 
 
 def _run_program(
-    context: typer.Context, words: list[str], method: str, interface: str, out: Path | None
+    context: typer.Context, words: list[str], method: str | None, interface: str, out: Path | None
 ) -> int:
     from thinwire.run.program import Program
 
     program = Program.of(words)
-    has_method = context.get_parameter_source("method") is ParameterSource.COMMANDLINE
     if context.params["split"]:
-        method, has_method = "split", True
-    if not has_method and "RANK" not in os.environ:
+        method = "split"
+    if method is None and "RANK" not in os.environ:
         script = command_line(words[: len(words) - len(program.arguments)])
         raise InputError(
             f"{program.target} is a script: thinwire run --hosts 2 {script} trains it on two PCs, "
@@ -326,7 +323,7 @@ def _run_program(
     names = ("quiet", "parts", "one_machine", "keep_sharding")
     options = {name: context.params[name] for name in names}
     options["out"] = out and str(out)
-    return run_with_method(program, method if has_method else None, **options)
+    return run_with_method(program, method, **options)
 
 
 def _tell_of_late_options(context: typer.Context, words: list[str]) -> None:
