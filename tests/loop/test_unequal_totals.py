@@ -245,6 +245,13 @@ def test_code_that_a_compiler_has_generated_is_not_watched(tmp_path):
     assert outcome(tmp_path, "names['call'](good)", before=GENERATED)[0] == "shares"
 
 
+def test_a_total_in_an_object_of_a_main_module_without_a_file_is_watched(tmp_path):
+    """As in a notebook."""
+    ending = outcome(tmp_path, "meter.sum += good.sum().item()", before="del __file__")
+    assert ending[0] == "equal"
+    assert "sum" in ending[1].reason
+
+
 @pytest.mark.parametrize(("size", "is_obstacle"), [(1, False), (4, True)])
 def test_a_pair_for_each_step_is_no_total_of_batches_of_one_sample(size, is_obstacle):
     """Beside four samples, eight values may be two for each."""

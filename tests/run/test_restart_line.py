@@ -81,6 +81,14 @@ def test_the_users_line_comes_before_a_librarys(trainer, tmp_path):
     assert describe_cause(error) == DIFFER + "train.py:2"
 
 
+def test_an_installed_main_module_hides_no_line_of_its_package(trainer):
+    (main := trainer.with_name("__main__.py")).write_text("check()\n")
+    names = runpy.run_path(str(trainer), run_name="drill")
+    error = error_of(lambda: runpy.run_path(str(main), names, "__main__"))
+    error.with_traceback(error.__traceback__.tb_next)  # the lambda is this file's too
+    assert describe_cause(error) == DIFFER + "drill.py:6"
+
+
 def test_an_error_in_whose_handler_the_training_runs_is_no_cause(trainer, tmp_path):
     check = runpy.run_path(str(trainer), run_name="drill")["check"]
     try:

@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from thinwire._base.importing import when_imported
+from thinwire._base.own_code import is_scripts_own
 from thinwire._base.patching import patch
 from thinwire.hosts._cards import Device
 from thinwire.share._joiner.place import script_frames
@@ -107,7 +108,5 @@ def _with_batch(batch: int | None) -> str:
 
 def _script_counts_gpus() -> bool:
     """Judged by the text of the user's files that lead to the training."""
-    files = {frame.f_code.co_filename for frame in script_frames()}
-    package = os.path.dirname(os.path.dirname(os.path.dirname(__file__)))
-    own = [file for file in files if "-packages" not in file and not file.startswith(package)]
-    return any("device_count(" in line for file in own for line in linecache.getlines(file))
+    files = {frame.f_code.co_filename for frame in script_frames() if is_scripts_own(frame)}
+    return any("device_count(" in line for file in files for line in linecache.getlines(file))

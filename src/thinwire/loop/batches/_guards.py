@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils.data import BatchSampler, DistributedSampler
 
-from thinwire._base.own_code import is_installed
+from thinwire._base.own_code import is_scripts_own
 from thinwire._base.torch_internals import SCRIPTED, is_called_by_compiled, tree_leaves
 from thinwire.collectives._backend.estimates import repeating_for_lost
 from thinwire.loop.base._frames import variables_of
@@ -224,7 +224,7 @@ class SamplerLength:
         if _module_of(frame).startswith(_PASSING_ON) or _tests_truth(frame):
             return plain(sampler)
         if not _COUNTS_BATCHES.match(linecache.getline(frame.f_code.co_filename, frame.f_lineno)):
-            self._on_read(sampler, place_in_script(), is_installed(frame.f_code.co_filename))
+            self._on_read(sampler, place_in_script(), not is_scripts_own(frame))
         return plain(sampler)
 
 

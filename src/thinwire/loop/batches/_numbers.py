@@ -235,7 +235,7 @@ class NumberWatch:
                 is_entered = is_plain or is_own_module(home)
                 if seen is None or not is_entered or issubclass(cls, Dataset | Sampler):
                     return
-                code = code if is_plain else home["__file__"]
+                code = code if is_plain else home.get("__file__")  # a notebook has none
             if seen is not None:
                 seen.add(id(value))
             for key, item in _items(value, _MOST_ITEMS):

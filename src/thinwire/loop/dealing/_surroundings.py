@@ -16,7 +16,7 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from thinwire._base.own_code import is_installed
+from thinwire._base.own_code import is_own_module
 from thinwire.loop.base._frames import homes_of, variables_of
 
 _MOST_OBJECTS = 20_000
@@ -92,10 +92,7 @@ class Surroundings:
 
     def _is_own(self, home: dict[str, Any]) -> bool:
         package = str(home.get("__name__", "")).partition(".")[0]
-        if package in (self._package, "__main__"):
-            return True
-        file = home.get("__file__")
-        return package != "thinwire" and isinstance(file, str) and not is_installed(file)
+        return package == self._package or is_own_module(home)
 
 
 def _home(value: Any) -> dict[str, Any]:

@@ -140,7 +140,6 @@ class Barrier:
         self._ask = places
         self._has_model = has_model
         self._stop = stop
-        self._folder = os.getcwd()
         self._process = os.getpid()
         self._places: list[Place] = []
         self._functions: set[str] = set()
@@ -180,17 +179,13 @@ class Barrier:
 
     def _hold(self, frame: FrameType, _event: str, _value: Any) -> None:
         code = frame.f_code
-        if not (_trains(code.co_name) and frame.f_back and self._is_own(frame.f_back)):
+        if not (_trains(code.co_name) and frame.f_back and is_scripts_own(frame.f_back)):
             return
         # The script's own `train()` often builds the model too, and torch's only sets a mode.
-        is_function = self._is_own(frame) and code.co_qualname == code.co_name
+        is_function = is_scripts_own(frame) and code.co_qualname == code.co_name
         is_torchs = str(frame.f_globals.get("__name__")).startswith("torch.")
         if not (is_function or is_torchs) and os.getpid() == self._process:
             self._watch()
-
-    def _is_own(self, frame: FrameType) -> bool:
-        file = frame.f_code.co_filename
-        return frame.f_globals.get("__name__") == "__main__" or file.startswith(self._folder)
 
     def _watch(self) -> None:
         self._places = self._ask()

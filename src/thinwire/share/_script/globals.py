@@ -3,49 +3,25 @@
 from __future__ import annotations
 
 import argparse
-import contextlib
-import csv
 import dataclasses
 import dis
 import functools
 import inspect
 import sys
 import types
-from pathlib import Path
 from typing import Any
 
 import torch
 from torch import nn
 
-from thinwire._base.own_code import is_installed
+from thinwire._base.own_code import is_own_code
 
 
 @functools.cache
 def is_of_script(module_name: str | None) -> bool:
-    """Whether a Python module is the user's own, and not an installed library."""
-    if module_name == "__main__":
-        return True
-    names = (module_name or "").split(".")
-    file = getattr(sys.modules.get(module_name or ""), "__file__", None)
-    if not file or names[0] in ("thinwire", "torch", "transformers", "peft"):
-        return False
-    path = Path(file)
-    # The packages of Debian and of conda may have no record.
-    if is_installed(file):
-        return False
-    folders = path.parents[: len(names) + 1]
-    return not any(path.relative_to(x).as_posix() in _installed_files(x) for x in folders)
-
-
-@functools.cache
-def _installed_files(folder: Path) -> frozenset[str]:
-    """What the records of a folder's distributions list. An editable install lists no source."""
-    files: list[str] = []
-    with contextlib.suppress(OSError, csv.Error):
-        for record in folder.glob("*.dist-info/RECORD"):
-            lines = record.read_text("utf-8", "replace").splitlines()
-            files += (row[0] for row in csv.reader(lines) if row)
-    return frozenset(files)
+    """Whether the imported module of this name is the script's own code."""
+    name = module_name or ""
+    return is_own_code(name, getattr(sys.modules.get(name), "__file__", None))
 
 
 def may_collect(hook: Any) -> bool:

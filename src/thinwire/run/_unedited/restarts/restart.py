@@ -11,12 +11,13 @@ import sys
 import time
 import traceback
 from pathlib import Path
+from types import FrameType
 from typing import Any, NoReturn
 
 from thinwire._base import log
 from thinwire._base.log.quoting import traceback_of
 from thinwire._base.observing import one_line
-from thinwire._base.own_code import is_programs, is_scripts_own
+from thinwire._base.own_code import is_installed, is_programs, is_scripts_own
 from thinwire.errors import PeerDiedError, ThinwireError, WorkerFailedError
 from thinwire.run._unedited._mailbox import MAX_ERROR, TURN, Failure, Mailbox
 from thinwire.run._unedited.restarts._created import discard_originals, note_creations
@@ -190,12 +191,17 @@ def describe_cause(error: BaseException, handled: BaseException | None = None) -
     # A traceback ends at its handler, so the first one may show only torch.
     for link in chain:
         frames = list(traceback.walk_tb(link.__traceback__))
-        for belongs in (is_scripts_own, is_programs):
+        for belongs in (_is_editable, is_programs):
             if places := [(frame, line) for frame, line in frames if belongs(frame)]:
                 frame, line = places[-1]
                 file = os.path.basename(frame.f_code.co_filename)
                 return f"{one_line(chain[0])}, at {file}:{line}"
     return one_line(chain[0])
+
+
+def _is_editable(frame: FrameType) -> bool:
+    """The main module of an installed program mostly has one call, whose line says nothing."""
+    return is_scripts_own(frame) and not is_installed(frame.f_code.co_filename)
 
 
 def _error_before(error: BaseException) -> Exception | None:

@@ -22,6 +22,7 @@ from torch import nn
 
 from thinwire._base.importing import when_imported
 from thinwire._base.observing import tell
+from thinwire._base.own_code import is_programs
 from thinwire._base.printing import printable
 from thinwire.errors import InputError
 from thinwire.loop import rank, size
@@ -44,8 +45,6 @@ _COUNTER = re.compile(
 
 _MAX_LOADS = 64
 """A script may load each of its samples. A checkpoint comes before or after those."""
-
-_LIBRARIES = ("thinwire", "torch")
 
 _CURE = (
     "All ranks must load the same checkpoint, or none. Have the script load it on every rank, from "
@@ -227,8 +226,7 @@ def _counters() -> dict[str, int]:
     """Those of the functions that have led here. An inner function's hide an outer one's."""
     counters: dict[str, int] = {}
     for frame, _ in traceback.walk_stack(sys._getframe()):
-        package = str(frame.f_globals.get("__name__")).partition(".")[0]
-        if package not in _LIBRARIES and package not in sys.stdlib_module_names:
+        if is_programs(frame):
             counters = _counters_among(frame.f_locals) | counters
     return counters
 
