@@ -50,6 +50,7 @@ from thinwire._base.scattered import Scattered
 from thinwire._base.thin_rounds import bits_of, height_for
 from thinwire.compress import changes, few_bits
 from thinwire.loop.interface import running
+from thinwire.methods._coded_sums import sum_between
 from thinwire.methods.continuous import _steering
 from thinwire.methods.continuous._coded_changes import (
     Changes,
@@ -60,7 +61,6 @@ from thinwire.methods.continuous._coded_changes import (
     prepare_changes,
     scaled,
 )
-from thinwire.methods.continuous._coded_sums import _sum_between
 from thinwire.methods.continuous._common_model import parts_of
 
 WARM_UP, STEPS = 8, 16
@@ -104,7 +104,7 @@ def round_times(numel: int, dtype: torch.dtype, height: int, ranks: int) -> tupl
             code(comm, x, theta, [], height, ranks if ranks > 2 else 1) for x, theta, _ in fragments
         ]
         sent: Any = [scaled(coded.on_host(comm), 1 / ranks) for coded in own]
-        terms = _sum_between(comm, form, sent, lambda _, parts, tag: dict(enumerate(parts)))
+        terms = sum_between(comm, form, sent, lambda _, parts, tag: dict(enumerate(parts)))
         for (x, theta, grad), coded, *sums in zip(fragments, own, *terms, strict=True):
             merge(comm, theta, [*filter(None, sums)], x, coded, Scattered.of(grad))
         rounds.append(time.thread_time() - added)

@@ -33,7 +33,7 @@ from thinwire.compress.changes import (
 )
 from thinwire.compress.cost import entries_work, offer_work, sum_work
 from thinwire.errors import InputError
-from thinwire.methods.continuous._coded_sums import Buffers
+from thinwire.methods._coded_sums import Buffers
 from thinwire.wire.base import Comm
 from thinwire.wire.staging import HostCopy
 

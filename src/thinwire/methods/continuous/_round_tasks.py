@@ -27,8 +27,8 @@ import torch
 from thinwire import collectives
 from thinwire._base.thin_rounds import LEAST_HEIGHT
 from thinwire.errors import DeadlineError
+from thinwire.methods._coded_sums import coded_sum, parts_of_own
 from thinwire.methods.continuous._coded_changes import Changes, Rests, Round, scaled
-from thinwire.methods.continuous._coded_sums import coded_sum, parts_of_own
 from thinwire.methods.continuous._common_model import CommonModel, Offer
 from thinwire.methods.continuous._gap import Gap, GapReport
 from thinwire.methods.continuous._jumps import Jump, agree_on_jump

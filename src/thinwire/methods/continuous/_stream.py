@@ -38,9 +38,9 @@ from thinwire._base.scattered import Scattered
 from thinwire._base.thin_rounds import AVERAGE_BITS, COMPILED_FROM
 from thinwire.compress.changes import prepare_device
 from thinwire.errors import DeadlineError, NonFiniteError, ThinwireError
+from thinwire.methods._coded_sums import share_added_up
 from thinwire.methods.base import Method
 from thinwire.methods.continuous._coded_changes import Rests, prepare_changes
-from thinwire.methods.continuous._coded_sums import share_added_up
 from thinwire.methods.continuous._common_model import CommonModel, Offer, has_room, parts_of
 from thinwire.methods.continuous._edits import Edit, EditWatch
 from thinwire.methods.continuous._gap import Gap, Wait

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 
 import torch
 
-from thinwire.methods.continuous._coded_sums import Buffers, others_in_turn
+from thinwire.methods._coded_sums import Buffers, others_in_turn
 from thinwire.wire.base import Comm
 from thinwire.wire.hosts import levels_of
 from thinwire.wire.packet import Packet

@@ -2,7 +2,10 @@
 
 Two workers or hosts swap their vectors. Of more, each owns a part, adds it up, and codes that sum
 again, so that a worker's bytes don't grow with their number. A host with several workers does the
-same with theirs first. What such a second coding leaves out is added to the next sum.
+same with theirs first.
+
+A `Form` has the arithmetic. That of `continuous` adds what a second coding leaves out to the next
+sum (`continuous/_coded_changes.py`). That of `streaming` and of a save drops it (`background.py`).
 """
 
 from __future__ import annotations
@@ -38,8 +41,7 @@ class Form(Protocol[Coded]):
     def add_up(
         self, comm: Comm, terms: Sequence[Coded], part: int, num_parts: int, cut_into: int = 1
     ) -> Coded:
-        """The coded sum of one part, with what its earlier sums have left out. It will be cut into
-        so many parts. Blocks."""
+        """The coded sum of one part. It will be cut into so many parts. Blocks."""
         ...
 
 
@@ -53,7 +55,8 @@ def others_in_turn(comm: Comm) -> list[int]:
     return [(comm.rank + distance) % comm.size for distance in range(1, comm.size)]
 
 
-def _all_to_all(comm: Comm, parts: Sequence[Buffers], tag: str) -> dict[int, Buffers]:
+def all_to_all(comm: Comm, parts: Sequence[Buffers], tag: str) -> dict[int, Buffers]:
+    """The plain `Exchange`. Blocks."""
     others = others_in_turn(comm)
     for rank in others:
         comm.post(rank, Packet(parts[rank], "gradient"), tag)
@@ -83,14 +86,14 @@ def share_added_up(comm: Comm) -> float:
 
 
 def coded_sum(
-    comm: Comm, form: Form[Coded], own: Coded, exchange: Exchange = _all_to_all
+    comm: Comm, form: Form[Coded], own: Coded, exchange: Exchange = all_to_all
 ) -> list[Coded]:
     """The terms of the sum, equal on all workers. All give the same kind of `exchange`. Blocks."""
     if comm.size == 1:  # the others are lost
         return [own]
     levels = levels_of(comm)
     if levels is None:
-        return _sum_between(comm, form, own, exchange)
+        return sum_between(comm, form, own, exchange)
     inside, between = levels
     if between is None:
         inside.post(0, Packet(form.pack(own), "gradient"), "codes")
@@ -99,7 +102,7 @@ def coded_sum(
     if inside.size > 1:
         came = [_buffers_from(inside, rank, "codes") for rank in range(1, inside.size)]
         own = form.add_up(comm, [own, *map(form.unpack, came)], 0, 1, _num_owners(between))
-    terms = _sum_between(between, form, own, exchange)
+    terms = sum_between(between, form, own, exchange)
     if inside.size > 1:
         packet = Packet(tuple(x for term in terms for x in form.pack(term)), "gradient")
         for rank in range(1, inside.size):
@@ -107,7 +110,11 @@ def coded_sum(
     return terms
 
 
-def _sum_between(comm: Comm, form: Form[Coded], own: Coded, exchange: Exchange) -> list[Coded]:
+def sum_between(
+    comm: Comm, form: Form[Coded], own: Coded, exchange: Exchange, may_swap: bool = True
+) -> list[Coded]:
+    """As `coded_sum`, on one level. Without `may_swap`, two workers own parts too. Blocks."""
+
     def swap(parts: Sequence[Coded], tag: str) -> list[Coded]:
         others = {id(part): part for rank, part in enumerate(parts) if rank != comm.rank}
         packed = {key: form.pack(part) for key, part in others.items()}
@@ -117,7 +124,7 @@ def _sum_between(comm: Comm, form: Form[Coded], own: Coded, exchange: Exchange) 
             for rank in range(comm.size)
         ]
 
-    if comm.size == 2:
+    if may_swap and comm.size == 2:
         return swap([own, own], "swap")
     terms = swap(form.cut(own, comm.size), "part")
     mine = form.add_up(comm, terms, comm.rank, comm.size)
