@@ -21,9 +21,7 @@ class Listener(Enum):
     HOOKING = "run/_imposed.py"  # gives each DDP or sharded model the method, and logs the loss
     GOING_ON = "run/lost_hosts/_going_on.py"  # lets the run go on without a lost joiner
     RESCUE = "run/lost_hosts/_rescue.py"  # saves the weights if it can't
-    STOPPING = (
-        "run/lost_hosts/_stopping.py"  # saves them at a stop, unless the script does
-    )
+    STOPPING = "run/lost_hosts/_stopping.py"  # saves them at a stop, unless the script does
     ONE_DISK = "run/one_folder/_one_folder.py"  # lets each rank read what the others have written
     SERVED = "run/serve/pacing.py"  # trains for a server
     OPTIMIZERS = "hooks/_script.py"  # follows the script's optimizers, and resumes their state
