@@ -52,19 +52,14 @@ def run(
             "`thinwire join` command for the others.",
         ),
     ] = None,
-    cluster: Annotated[str, typer.Option("--cluster", "-c", hidden=True)] = "",
-    workers: Annotated[int, typer.Option(min=0, hidden=True)] = 0,
-    link_model: Annotated[str, typer.Option(hidden=True)] = "fair",
-    deadline: Annotated[float, typer.Option(min=1.0, hidden=True)] = 1800.0,
     method: Annotated[
-        str,
+        str | None,
         typer.Option(
             help="The training method. Settings follow colons, as in gtopk:density=0.03. "
             "NAME:paper gives the paper's form. "
-            "Default: a script's own method, or else auto. A task's default is ssgd.",
-            show_default=False,
+            "Default: a script's own method, or else auto. A task's default is ssgd."
         ),
-    ] = "ssgd",
+    ] = None,
     parts: Annotated[
         str | None,
         typer.Option(
@@ -224,12 +219,7 @@ def run(
         from thinwire.run._unedited.rank import run_worker
 
         return run_worker()
-    if cluster:  # the same as `simulate`; the manual of 0.11.0 shows it, so it stays for a release
-        refuse_others(context, _SCRIPT_OPTIONS, "with --cluster, which runs a script")
-        from thinwire.cli.simulating import simulate_script
-
-        return simulate_script(what or [], cluster, workers, link_model, deadline, seed, out)
-    if split and context.get_parameter_source("method") is ParameterSource.COMMANDLINE:
+    if split and method is not None:
         raise _both(method)
     if verbose:
         os.environ[VERBOSE] = "1"
@@ -247,12 +237,12 @@ def run(
             raise InputError(f"--{name.replace('_', '-')} has no effect without --hosts")
     if what and is_program(what[0]):
         return _run_program(context, what, method, interface, out)
-    refuse_others(context, _TASK_OPTIONS, "without --cluster, which would run a script")
+    refuse_others(context, _TASK_OPTIONS, "without a script")
     from thinwire.run._tasks.real import Running, run_here, start_processes
 
     request = Running(
         cluster=_one_cluster(what or []),
-        method=method,
+        method="ssgd" if method is None else method,
         task=task,
         data=data,
         seed=seed,
@@ -268,7 +258,6 @@ def run(
     return run_here(request)
 
 
-_SCRIPT_OPTIONS = ("what", "cluster", "workers", "link_model", "deadline", "seed", "out")
 _TASK_OPTIONS = ("what", "method", "task", "data", "processes", "seed", "set_", "config", "out",
                  "interface", "device", "resume", "predict")  # fmt: skip
 
@@ -289,11 +278,10 @@ def _run_on_hosts(context: typer.Context, words: list[str]) -> int:
     from thinwire.hosts.first import Hosting, host_run
 
     _tell_of_late_options(context, words)
-    has_method = context.get_parameter_source("method") is ParameterSource.COMMANDLINE
     request = Hosting(
         hosts=given["hosts"],
         command=words,
-        method=given["method"] if has_method else None,
+        method=given["method"],
         parts=given["parts"],
         options=[f"--{name.replace('_', '-')}" for name in _FOR_ALL_RANKS if given.get(name)],
         out=Path(given["out"]) if given["out"] else None,
@@ -312,15 +300,14 @@ def _run_on_hosts(context: typer.Context, words: list[str]) -> int:
 
 
 def _run_program(
-    context: typer.Context, words: list[str], method: str, interface: str, out: Path | None
+    context: typer.Context, words: list[str], method: str | None, interface: str, out: Path | None
 ) -> int:
     from thinwire.run.program import Program
 
     program = Program.of(words)
-    has_method = context.get_parameter_source("method") is ParameterSource.COMMANDLINE
     if context.params["split"]:
-        method, has_method = "split", True
-    if not has_method and "RANK" not in os.environ:
+        method = "split"
+    if method is None and "RANK" not in os.environ:
         script = command_line(words[: len(words) - len(program.arguments)])
         raise InputError(
             f"{program.target} is a script: thinwire run --hosts 2 {script} trains it on two PCs, "
@@ -336,7 +323,7 @@ def _run_program(
     names = ("quiet", "parts", "one_machine", "keep_sharding")
     options = {name: context.params[name] for name in names}
     options["out"] = out and str(out)
-    return run_with_method(program, method if has_method else None, **options)
+    return run_with_method(program, method, **options)
 
 
 def _tell_of_late_options(context: typer.Context, words: list[str]) -> None:
