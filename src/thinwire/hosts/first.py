@@ -40,7 +40,6 @@ from thinwire.hosts._ranks.lacking import Lacking, without_advice
 from thinwire.hosts._ranks.placement import DEFAULTS, Placement, lasting
 from thinwire.hosts._ranks.ranks import Ranks, check_processes, readiness, seed_in
 from thinwire.hosts._ranks.relaying import open_relay
-from thinwire.hosts._ranks.tunnel import LOOPBACK, loopback_address, relay
 from thinwire.hosts._ranks.watch import (
     TOGETHER_AGAIN,
     TRUST,
@@ -58,6 +57,7 @@ from thinwire.wire._invitations.address import Address
 from thinwire.wire._invitations.invitation import Kind
 from thinwire.wire._invitations.invited import Purpose
 from thinwire.wire._invitations.listener import hang_up
+from thinwire.wire._loopback import LOOPBACK, loopback_address, relay
 
 _REMIND_AFTER = 120.0
 _MAX_UPDATES = 3

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from thinwire._base.cores import num_cores
 from thinwire.hosts._messages import Start
-from thinwire.hosts._ranks.tunnel import LOOPBACK
 from thinwire.wire._invitations.address import Address
+from thinwire.wire._loopback import LOOPBACK
 from thinwire.wire._place import TLS
 from thinwire.wire._relay import RELAY
 from thinwire.wire.keys import TOKEN, TOKEN_FILE, Keys
