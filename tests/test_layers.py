@@ -87,6 +87,7 @@ RESERVED = {
         "loop/hooks/_group.py",
         "loop/hooks/_waits.py",
         "loop/observer/_calls.py",
+        "run/_ssh/_rendezvous.py",
         "run/_simulated/_guards.py",
         "run/_simulated/_ddp.py",
         "run/_unedited/_bypassed.py",

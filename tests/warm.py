@@ -508,6 +508,9 @@ def _become(command: list[str]) -> NoReturn:
             sys.modules.pop("sitecustomize", None)
             with contextlib.suppress(ModuleNotFoundError):  # a rank that ends removes its folder
                 importlib.import_module("sitecustomize")
+        if any(any(Path(folder).glob("*.dist-info")) for folder in added):
+            # torchrun's plugins were looked for when the server imported it.
+            sys.modules[f"{ELASTIC}.rendezvous.registry"]._register_out_of_tree_handlers()
         _run(words, main, has_safe_path="-P" in options)
         code = 0
     except SystemExit as end:

@@ -331,8 +331,8 @@ def test_output_is_gathered_line_by_line_and_labelled(fake):
     assert done.code == 0
     assert sorted(done.out.splitlines())[:2] == ["[alice] 20%", "[alice] a b it's me"]
     assert "[bo]    /" in done.out  # a line without an end counts too
-    plain, oops = done.err.splitlines()
-    assert re.match("launch: the tensors have TLS.* store stay plain.* --no-tls", plain)
+    tls, oops = done.err.splitlines()
+    assert re.match("launch: the tensors and torch's store have TLS.* --no-tls", tls)
     assert oops == "[bo]    oops"
 
 

@@ -16,6 +16,7 @@ from typing import Any
 from thinwire._base.system import interfaces
 from thinwire._base.system.sockets import reuse_address
 from thinwire.errors import RendezvousError, nearest
+from thinwire.wire._loopback import outer_master
 
 HOW_TO_CHOOSE = (
     "choose another by THINWIRE_INTERFACE or --interface (a name such as eth0, or an address)"
@@ -88,6 +89,7 @@ def choose_address(wanted: str | None, master: str) -> str:
     Raises:
         RendezvousError: no such interface or address here, or no route.
     """
+    master = outer_master(master)
     if wanted:
         return _own_address(wanted) or _address_of_interface(wanted, master)
     try:

@@ -6,12 +6,21 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import selectors
 import socket
 import ssl
 
 LOOPBACK = "localhost"
 """MASTER_ADDR on every host. Not every build of torch can dial an IPv4 address in digits."""
+
+OUTER_MASTER = "THINWIRE_MASTER_ADDR"
+"""The variable in which `launch --ssh` gives ranks what torchrun's MASTER_ADDR would have been."""
+
+
+def outer_master(master: str) -> str:
+    """The host that MASTER_ADDR stands for, to reach anything there but the store."""
+    return os.environ.get(OUTER_MASTER, master) if master == LOOPBACK else master
 
 
 def loopback_address() -> str:

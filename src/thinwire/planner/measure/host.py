@@ -35,6 +35,7 @@ from thinwire.wire._address import (
     interface_addresses,
     is_loopback,
 )
+from thinwire.wire._loopback import outer_master
 from thinwire.wire.rendezvous import Place
 
 T = TypeVar("T")
@@ -107,7 +108,7 @@ def gather_facts(
         byte_order=sys.byteorder,
         interface=interface,
         own_name=_look_up(hostname),
-        master_name=_look_up(place.master) if place else None,
+        master_name=_look_up(outer_master(place.master)) if place else None,
         cores=num_cores(),
         own_cores=has_own_cores(),
         processors=num_processors(),

@@ -31,7 +31,8 @@ def supervise(text: str) -> None:
     Args:
         text: JSON of marker, torchrun's arguments, env, grace (seconds between asking and killing),
             master (the first host's address and port; null on that host), sitecustomize (that
-            module's text, or null), and the arguments of `_enter_workdir` and `_find_torchrun`.
+            module's text, or null), plugin_files (torchrun's rendezvous backend, as texts by path),
+            and the arguments of `_enter_workdir` and `_find_torchrun`.
     """
     order = json.loads(text)
     if sys.platform == "linux" and (prctl := getattr(ctypes.CDLL(None), "prctl", None)):
@@ -44,9 +45,11 @@ def supervise(text: str) -> None:
     os.environ.update(order["env"])
     try:
         _enter_workdir(order["workdirs"], order["script"])
-        command = [*_find_torchrun(order["pythons"], order["modules"]), *order["arguments"]]
-        if order["sitecustomize"]:
-            _put_on_path(order["sitecustomize"])
+        _put_on_path(order["plugin_files"])
+        torchrun = _find_torchrun(order["pythons"], order["modules"], order["plugin"])
+        command = [*torchrun, *order["arguments"]]
+        if order["sitecustomize"]:  # in a folder of its own, which it takes off the path
+            _put_on_path({"sitecustomize.py": order["sitecustomize"]})
         child = subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True)
     except (OSError, subprocess.CalledProcessError) as error:
         _refuse(f"cannot start torchrun in {os.getcwd()}: {error}")
@@ -82,12 +85,14 @@ def _enter_workdir(workdirs: list[str], script: str | None) -> None:
     os.chdir(folders[0])
 
 
-def _find_torchrun(pythons: list[str | None], modules: list[str]) -> list[str]:
+def _find_torchrun(pythons: list[str | None], modules: list[str], plugin: str) -> list[str]:
     """The torchrun of the first interpreter that has these modules; None is the one on the path.
 
-    The interpreter's folder goes onto the path, as if its environment were activated.
+    The interpreter's folder goes onto the path, as if its environment were activated. It must
+    also find the module `plugin`, which is on PYTHONPATH.
     """
-    check = f"import importlib.util as u; print(*(m for m in {modules} if not u.find_spec(m)))"
+    wanted = [*modules, plugin]
+    check = f"import importlib.util as u; print(*(m for m in {wanted} if not u.find_spec(m)))"
     faults = []
     for name in pythons:
         path = shutil.which(os.path.expanduser(name or "torchrun"))
@@ -101,19 +106,25 @@ def _find_torchrun(pythons: list[str | None], modules: list[str]) -> list[str]:
             folder = os.path.dirname(os.path.abspath(path))
             os.environ["PATH"] = os.pathsep.join([folder, *os.get_exec_path()])
             return [path, "-m", "torch.distributed.run"]
-        faults.append(f"{name} lacks {' and '.join(missing.split())}")
+        if lacking := [module for module in missing.split() if module != plugin]:
+            faults.append(f"{name} lacks {' and '.join(lacking)}")
+        else:
+            faults.append(f"{name} ignores or replaces PYTHONPATH, which launch needs")
     _refuse(
         f"this host has no Python to train with: {'; '.join(faults)}. Install thinwire here, and "
         "give that environment's interpreter as `python` in the hosts file"
     )
 
 
-def _put_on_path(sitecustomize: str) -> None:
-    """Have every Python below this process begin with this module."""
+def _put_on_path(files: dict[str, str]) -> None:
+    """Have every Python below this process find these files. Only this user can read them."""
     folder = tempfile.mkdtemp(prefix="thinwire-launch-")
     atexit.register(shutil.rmtree, folder, ignore_errors=True)
-    with open(os.path.join(folder, "sitecustomize.py"), "w", encoding="utf-8") as file:
-        file.write(sitecustomize)
+    for name, text in files.items():
+        path = os.path.join(folder, name)
+        os.makedirs(os.path.dirname(path), exist_ok=True)
+        with open(path, "w", encoding="utf-8") as file:
+            file.write(text)
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [folder, os.environ.get("PYTHONPATH")]))
 
 

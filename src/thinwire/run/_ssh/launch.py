@@ -5,8 +5,9 @@ and ends it with all its processes when the connection closes. So to end a host 
 input, and a launcher that dies takes the run with it. The launcher's own machine gets the same
 supervisor as a child process, and so needs no ssh server.
 
-The ranks then encrypt as those of `run --hosts` do (`wire/_encrypted.py`). Here torch's store is
-plain, so the token, which travels over ssh, signs the fingerprints that they leave there.
+torch's store then listens on the first host's loopback only (`_rendezvous.py`), and the ranks
+encrypt as those of `run --hosts` do (`wire/_encrypted.py`). The store's key and the ranks' token
+travel on ssh's standard input, never in a command line.
 """
 
 from __future__ import annotations
@@ -33,10 +34,12 @@ from typing import IO, TextIO
 from thinwire._base.interrupts import handling
 from thinwire._base.system.files import cache_folder
 from thinwire._base.system.kind import refuse_windows
+from thinwire._base.tls import new_certificate
 from thinwire.errors import InputError
 from thinwire.run._ssh._hosts import Hosts, Machine
 from thinwire.run._ssh._hosts import load_hosts as load_hosts  # for the command line
 from thinwire.run._ssh._relay import Printer, read_lines, shorten_tracebacks
+from thinwire.run._ssh._rendezvous import BACKEND, MODULE, plugin_files
 from thinwire.run._unedited.children import sitecustomize
 from thinwire.run.program import Program
 from thinwire.wire._address import is_loopback, source_address
@@ -53,9 +56,9 @@ _SUPERVISOR = Path(__file__).with_name("_supervisor.py")
 _SSH_FAILED = 255
 _WITH_METHOD = ("-m", "thinwire", "run", "--method")
 
-_WHAT_IS_PLAIN = (
-    "the tensors have TLS between the hosts. torchrun's rendezvous and store stay plain, and "
-    "accept any caller. On a fast network that you trust, --no-tls keeps gloo or NCCL for speed"
+_WHAT_HAS_TLS = (
+    "the tensors and torch's store have TLS between the hosts. On a fast network that you trust, "
+    "--no-tls keeps gloo or NCCL for speed"
 )
 
 _IMPORT_THINWIRE = """\
@@ -175,27 +178,34 @@ def _quoted_path(path: str) -> str:
 
 
 def _torchrun(
-    hosts: Hosts, node: int, command: Sequence[str], elastic: Elastic | None
+    hosts: Hosts, node: int, command: Sequence[str], elastic: Elastic | None, closed: bool = False
 ) -> list[str]:
+    """A host's command. With `closed`, the hosts meet through `_rendezvous.py`."""
     machine, first, count = hosts.machines[node], hosts.machines[0].address, len(hosts.machines)
     runner = [machine.python, "-m", "torch.distributed.run"] if machine.python else ["torchrun"]
+    restarts = []
     if elastic is None:
-        nodes = ["--nnodes", str(count), "--node-rank", str(node)]
+        nodes = ["--nnodes", str(count), *([] if closed else ["--node-rank", str(node)])]
         meeting = ["--master-addr", first, "--master-port", str(hosts.port)]
     else:
         if not 1 <= elastic.min_hosts <= count:
             raise InputError(f"--min-hosts {elastic.min_hosts}: the file lists {count} hosts")
         endpoint = f"[{first}]:{hosts.port}" if ":" in first else f"{first}:{hosts.port}"
         nodes = ["--nnodes", f"{elastic.min_hosts}:{count}"]
+        restarts = ["--max-restarts", str(elastic.max_restarts)]
         meeting = [
-            *("--max-restarts", str(elastic.max_restarts)),
             *("--rdzv-backend", "c10d", "--rdzv-endpoint", endpoint),
             # torchrun would guess both from the host's name, which others often can't resolve.
             *("--rdzv-conf", f"is_host={int(node == 0)}", "--local-addr", machine.address),
         ]
+    if closed:
+        # torchrun warns without an endpoint. This one is no address, so no rank looks for it.
+        meeting = ["--rdzv-backend", BACKEND, "--rdzv-endpoint", f"{BACKEND}://"]
+        meeting += ["--local-addr", machine.address]
     if Program.of(command).tool:  # torchrun would take it for a file
         command = [*_WITH_METHOD, "ddp", *command]
-    return [*runner, *nodes, "--nproc-per-node", str(machine.processes), *meeting, *command]
+    processes = ["--nproc-per-node", str(machine.processes)]
+    return [*runner, *nodes, *processes, *restarts, *meeting, *command]
 
 
 def _script_of(command: Sequence[str]) -> str | None:
@@ -278,7 +288,7 @@ def run_over_ssh(
     )
     tls = tls and len(hosts.machines) > 1  # a single host keeps gloo or NCCL
     if tls:
-        printer.say(_WHAT_IS_PLAIN)
+        printer.say(_WHAT_HAS_TLS)
     # A launcher that is asked to end ends its hosts first; nohup keeps its meaning.
     heard = [n for n in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(n) != signal.SIG_IGN]
     with handling(dict.fromkeys(heard, signal.default_int_handler)):
@@ -319,6 +329,7 @@ class _Launch:
         self._token = (
             {} if any(TOKEN_FILE in m.env for m in hosts.machines) else token_environment()
         )
+        self._store_key = "".join(new_certificate())
         self._redials: dict[int, float] = {}
         self._hosts = hosts
         self._command = command
@@ -344,10 +355,11 @@ class _Launch:
     def _start(self, node: int) -> _Remote:
         machine = self._hosts.machines[node]
         pythons = [machine.python] if machine.python else _same_places(sys.executable)
-        torchrun = _torchrun(self._hosts, node, self._command, self._elastic)
+        torchrun = _torchrun(self._hosts, node, self._command, self._elastic, closed=True)
         arguments = torchrun[torchrun.index("--nnodes") :]
         needs_thinwire = self._tls or ("-m", "thinwire") in pairwise(arguments)
         env = {"PYTHONUNBUFFERED": "1", **self._token, **_environment(machine, self._elastic)}
+        first = self._hosts.machines[0].address, self._hosts.port
         order = {
             "marker": self._marker,
             "arguments": arguments,
@@ -356,9 +368,11 @@ class _Launch:
             "workdirs": [machine.workdir] if machine.workdir else [*_same_places(os.getcwd()), "~"],
             "script": _script_of(self._command),
             "env": {**env, TLS: "1" if self._tls else ""},
+            "plugin": MODULE,
+            "plugin_files": plugin_files(self._store_key, node, *first, self._elastic is not None),
             "sitecustomize": sitecustomize(_IMPORT_THINWIRE) if self._tls else None,
             "grace": self._limits.grace,
-            "master": [self._hosts.machines[0].address, self._hosts.port] if node else None,
+            "master": first if node else None,
         }
         program = f"{_SUPERVISOR.read_text('utf-8')}\nsupervise({json.dumps(order)!r})\n".encode()
         reader = f"import sys; exec(sys.stdin.buffer.read({len(program)}))"

@@ -46,6 +46,7 @@ from thinwire.run.settings import MethodSpec
 from thinwire.wire._invitations.address import DEFAULT_PORT, Address
 from thinwire.wire._invitations.invitation import Invitation, Kind
 from thinwire.wire._invitations.invited import Inviter
+from thinwire.wire._loopback import outer_master
 from thinwire.wire.keys import Keys, keys_from_environment, new_token, read_keys, stored_keys
 
 _TOKEN = "THINWIRE_TOKEN"
@@ -168,7 +169,8 @@ def serve(request: Serving, job: Job) -> None:
         raise InputError("under torchrun, --listen needs a fixed port and --shard must be 0")
     host = settings.listen.host
     first = Address(
-        os.environ["MASTER_ADDR"] if host in _EVERYWHERE else host, settings.listen.port
+        outer_master(os.environ["MASTER_ADDR"]) if host in _EVERYWHERE else host,
+        settings.listen.port,
     )
     worker = ClientSettings(
         addresses=settings.shards or (first,),
