@@ -85,6 +85,16 @@ def test_the_entrances_commands_have_stored_runs():
     assert max(row["result"]["seconds"] for row in demos) < 180
 
 
+@pytest.mark.parametrize("command", ["thinwire demo", "thinwire demo --uneven"])
+def test_the_demos_page_has_all_stored_runs(command):
+    page = (HOUSE / "docs/reference/demo.md").read_text("utf-8")
+    runs = [x["result"] for x in stored("readme_commands") if x["settings"]["command"] == command]
+    assert len(runs) == 3
+    for run in runs:
+        alone, ours = (run["evaluations"][name][-1]["time"] for name in ("python", "thinwire"))
+        assert re.search(rf"\| {alone:.1f} \| \d+ \| {ours:.1f} \| {alone / ours:.2f} ", page)
+
+
 def test_the_figures_that_are_written_by_hand_are_those_of_the_manual():
     manual = "".join(
         (HOUSE / f"docs/{x}.md").read_text("utf-8") for x in ("expect", "reference/programs")
@@ -92,7 +102,9 @@ def test_the_figures_that_are_written_by_hand_are_those_of_the_manual():
     for figures in ("14 of the last 23", "54 of 62"):
         assert figures in README
         assert figures in manual
-    assert re.search(r"waited in (\d+) of 88", README)[1] == re.search(r"In (\d+) of all", manual)[1]
+    assert (
+        re.search(r"waited in (\d+) of 88", README)[1] == re.search(r"In (\d+) of all", manual)[1]
+    )
 
 
 def test_no_code_block_scrolls_sideways():

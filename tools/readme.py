@@ -62,7 +62,8 @@ def _caption() -> str:
     alone, ddp, ours = (row.end.time for row in _median_demo())
     return (
         "In [the demo](docs/reference/demo.md), two equal hosts share a slow link. "
-        f"**thinwire took {ours:.0f} s**, one host {alone:.0f} s, and DDP would take {ddp:.0f} s."
+        f"**thinwire took {ours:.0f} s**, one host {alone:.0f} s, and DDP would take {ddp:.0f} s. "
+        "That is the median of three runs."
     )
 
 

@@ -28,8 +28,7 @@ FIRST_HOST = (
 JOINER = (
     r".* sends 1 file.*",
     r"starting .*",
-    r"thinwire: step \d\d of .*",
-    r"thinwire: step \d{3} of .*",
+    r"thinwire: step \d+ of .*",
     r"this machine has done its part.*",
     r"the run has ended well.*",
 )
