@@ -61,7 +61,8 @@ def _rows_of(run: dict[str, Any]) -> list[Row]:
 def _caption() -> str:
     alone, ddp, ours = (row.end.time for row in _median_demo())
     return (
-        "In [the demo](docs/reference/demo.md), two equal hosts share a slow link. "
+        "The chart has the held-out loss in [the demo](docs/reference/demo.md), whose two equal "
+        "hosts share a slow link. "
         f"**thinwire took {ours:.0f} s**, one host {alone:.0f} s, and DDP would take {ddp:.0f} s. "
         "That is the median of three runs."
     )
@@ -91,7 +92,8 @@ def _situations() -> str:
         "| you have | type | speed-up over one PC |",
         "|---|---|---|",
         "| a DDP script, and two similar PCs on a slow link | `thinwire run --hosts 2 train.py` | "
-        f"**{_span(speed_ups[False])}** for [GPT-2s and ResNet-18]({REAL_MODELS}), at equal loss |",
+        f"**{_span(speed_ups[False])}** for [GPT-2s and ResNet-18]({REAL_MODELS}), at equal loss. "
+        "With much faster processors, ResNet-18 gained nothing. |",
         "| a slow link to a much slower PC | `python train.py` | **Little or none.** With two "
         f"thirds of the speed, [the demo](docs/reference/demo.md#uneven-hosts) gave {demo}. With "
         f"half, [LoRA]({REAL_MODELS}) gave {_span(speed_ups[True])}. |",
