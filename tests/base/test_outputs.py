@@ -110,6 +110,7 @@ IN_THE_WAY = [
     ("compare --out x train.py", "x/report.html"),
     ("compare --methods ssgd --out x train.py", "x/model.pt"),
     ("demo --out x", "x/python-losses.json"),
+    ("demo share --out x", "x/python-losses.json"),
     ("demo run --out x", "x/report.html"),
     ("doctor --share --batch 3 --json x.json", "x.json"),
     ("energy measure --json x.json -- none", "x.json"),

@@ -1,4 +1,8 @@
-"""Certificates, and TLS contexts that trust only what thinwire gives them."""
+"""Certificates, and TLS contexts that trust only what thinwire gives them.
+
+`launch --ssh` sends this file to hosts that may lack thinwire, and may have Python 3.10. So its top
+imports only what such a Python has.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +10,6 @@ import _ssl
 import contextlib
 import ssl
 from collections.abc import Callable
-from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -58,6 +61,8 @@ class TlsContext(_Standard):
 
 def new_certificate() -> tuple[str, str]:
     """A self-signed certificate and its private key, as PEM."""
+    from datetime import UTC, datetime, timedelta
+
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec

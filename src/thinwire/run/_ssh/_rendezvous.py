@@ -5,9 +5,9 @@ host's agent holds every store, and its outer port admits only TLS with the laun
 agent offers a port of its own loopback, and carries every connection to it there. Who takes part,
 and as which rank, is still decided by torch's own backends.
 
-The file is sent to each host as text, with `wire/_loopback.py`, and torchrun finds it by an entry
-point. It imports nothing else of thinwire, which a host may lack under `--no-tls`. A torchrun that
-doesn't find it fails, and so never opens a store of its own.
+Each host gets this file as text, with `wire/_loopback.py` and `_base/tls.py`, and torchrun finds
+it by an entry point. It imports nothing else of thinwire, which a host may lack under `--no-tls`. A
+torchrun that doesn't find it fails, and so never opens a store of its own.
 
 ssh's forwarding is no substitute: a server may forbid it, or bind it to all interfaces unasked.
 """
@@ -29,9 +29,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING or __package__:
+    from thinwire._base.tls import TlsContext
     from thinwire.wire._loopback import LOOPBACK, OUTER_MASTER, loopback_address, relay
 else:
     from thinwire_loopback import LOOPBACK, OUTER_MASTER, loopback_address, relay
+    from thinwire_tls import TlsContext
 
 if TYPE_CHECKING:  # the launcher imports this file, and needs no torch
     from torch.distributed.elastic.rendezvous import RendezvousInfo, RendezvousParameters
@@ -62,6 +64,7 @@ def plugin_files(pem: str, node: int, address: str, port: int, elastic: bool) ->
         port: at which that host admits the others.
         elastic: whether hosts may come and go.
     """
+    from thinwire._base import tls
     from thinwire.wire import _loopback
 
     order = {"node": node, "address": address, "port": port, "elastic": elastic}
@@ -69,6 +72,7 @@ def plugin_files(pem: str, node: int, address: str, port: int, elastic: bool) ->
     return {
         f"{MODULE}.py": Path(__file__).read_text("utf-8"),
         "thinwire_loopback.py": Path(_loopback.__file__).read_text("utf-8"),
+        "thinwire_tls.py": Path(tls.__file__).read_text("utf-8"),
         f"{about}/METADATA": f"Metadata-Version: 2.1\nName: {MODULE}\nVersion: 0\n",
         f"{about}/entry_points.txt": f"[torchrun.handlers]\n{BACKEND} = {MODULE}:handler\n",
         "order.json": json.dumps(order),
@@ -266,7 +270,7 @@ class _Tunnels:
 
 def _tls(key: Path, is_server: bool) -> ssl.SSLContext:
     """Both sides show the launch's certificate, and trust no other."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
+    context = TlsContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
