@@ -96,6 +96,10 @@ def order(name: str) -> tuple[int, str]:
     return (1 if name[:1].isupper() else 2), name
 
 
+OWN_MODULES = ("thinwire", "thinwire_loopback", "thinwire_tls")
+"""The last two are the copies that `launch --ssh` sends to a host."""
+
+
 def imported(*folders: Path, skipping: str | tuple[()] = ()) -> list[str]:
     """Distributions that the files of these folders import, at top level or in functions."""
     found: dict[str, None] = {}
@@ -109,7 +113,7 @@ def imported(*folders: Path, skipping: str | tuple[()] = ()) -> list[str]:
                     names = [node.module or ""]
                 for name in names:
                     top = name.partition(".")[0]
-                    if top not in sys.stdlib_module_names and top != "thinwire":
+                    if top not in sys.stdlib_module_names and top not in OWN_MODULES:
                         found[PACKAGE_OF.get(top, top)] = None
     return sorted(found)
 
