@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import time
 
 import pytest
 import torch
@@ -151,6 +152,26 @@ def test_all_ranks_score_one_model_although_they_validate_without_eval(method, g
     script = Script(method, **({"every": 7} if method == "localsgd" else {}))
     with said():
         scores = [script.train(steps).score() for steps in gaps]
+    tw.finish()
+    assert gathered(scores) == [scores] * 2
+
+
+@pytest.mark.parametrize("late", ["request", "_send", "_wait_for_answer"])
+@pytest.mark.parametrize("method", ["continuous", "localsgd"])
+def test_a_rank_that_lags_by_an_evaluation_refuses_nobody_the_next_mean(monkeypatch, method, late):
+    """Rank 0 asks for the next mean before rank 1 has asked for the last, or has taken it."""
+    plain = getattr(_mean.AveragingService, late)
+
+    def lagging(*arguments):
+        time.sleep(0.2 * tw.rank() * (late != "_wait_for_answer"))
+        result = plain(*arguments)
+        time.sleep(0.2 * tw.rank() * (late == "_wait_for_answer"))
+        return result
+
+    script = Script(method, **({"every": 20} if method == "localsgd" else {}))
+    with said(), monkeypatch.context() as patch:
+        patch.setattr(_mean.AveragingService, late, lagging)
+        scores = [script.train(steps).score() for steps in (9, 2, 2)]
     tw.finish()
     assert gathered(scores) == [scores] * 2
 

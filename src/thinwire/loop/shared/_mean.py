@@ -353,16 +353,17 @@ class AveragingService:
             wake_others: has those ranks publish that wait for this one in a collective.
             why_give_up: ends the wait as soon as it returns a reason.
         """
-        last, own = self.last, self._published[moment]
-        if last is not None and last.own.digests == own.digests and not self._meeting:
-            return last
+        if (known := self._known(moment)) and self._meeting != moment:
+            return known
         self._requested, self._answer = moment, None
         try:
             self._send(["ask", self._comm.rank, *moment, self.collectives])
             wake_others()
             with self._comm.phase("wait"):
-                self._wait_for_answer(why_give_up)
+                self._wait_for_answer(moment, why_give_up)
             if self._answer is None:
+                if known := self._known(moment):
+                    return known
                 if reason := why_give_up():
                     return reason
                 self._task.wait()
@@ -371,12 +372,20 @@ class AveragingService:
         finally:
             self._requested = self._answer = None
 
-    def _wait_for_answer(self, why_give_up: Callable[[], str]) -> None:
+    def _known(self, moment: Moment) -> Mean | None:
+        """The last mean, if it was found from what this rank has published at that moment."""
+        last, own = self.last, self._published.get(moment)
+        return last if last and own and last.own.digests == own.digests else None
+
+    def _wait_for_answer(self, moment: Moment, why_give_up: Callable[[], str]) -> None:
         """Another rank may wait for this one where thinwire doesn't see it, until its patience
         ends. That is no deadlock, but the check would take one long wait for one. Blocks."""
         patience_ends = time.monotonic() + self._patience + 3 * min(self._step_times)
 
         def is_over() -> bool:
+            # A faster rank's next request may have overtaken this one, and waits for this rank.
+            if self._meeting not in (None, moment) and self._known(moment):
+                return True
             return self._answer is not None or self._task.done or bool(why_give_up())
 
         while not is_over():
@@ -463,7 +472,8 @@ class AveragingService:
             return "has gone on training"
         if self._ended:
             return "has ended its training at another step"
-        if self._requested not in (None, moment):
+        requested = self._requested
+        if requested and requested != moment and not self._known(requested):
             return "evaluates or saves at another step"
         if self.blocked_in > entered:
             return "waits in a collective of torch.distributed"
