@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,6 +12,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, Subset, TensorDataset
 
 import thinwire as tw
+from thinwire.loop.data import _checks
 from thinwire.loop.data._checks import SameData, UnequalDataWarning
 from thinwire.testing.processes import run_processes
 
@@ -80,3 +82,16 @@ def test_ranks_that_train_on_the_same_data_are_told_once():
         assert words in first[kind]
     # One batch that is all of the data is meant so; and divided data are as they should be.
     assert first["whole set"] == first["parts"] == first["sharded"] == ""
+
+
+def test_a_late_rank_costs_the_others_no_digest_after_their_second_step(monkeypatch):
+    """Each digest waits for the GPU."""
+    monkeypatch.delenv("THINWIRE_SEED", raising=False)
+    digested = []
+    monkeypatch.setattr(_checks, "digest_of", lambda tensors: digested.append(int(tensors[0])))
+    unanswered = SimpleNamespace(size=2, rank=0, start=lambda *_: None)
+    check = _checks.FirstBatchCheck(unanswered, lockstep=False)
+    for step in range(1, 9):
+        check.see(torch.tensor(step))
+        check.step()
+    assert digested == [1, 2]

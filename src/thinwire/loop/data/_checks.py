@@ -195,7 +195,7 @@ class FirstBatchCheck:
 
     def see(self, inputs: Any) -> None:
         """The model is about to be given these inputs, to train on them."""
-        if self._done:
+        if self._done or self._steps >= 2:  # a digest waits for the GPU, and only two are compared
             return
         tensors = [leaf for leaf in tree_leaves(inputs) if isinstance(leaf, torch.Tensor)]
         # Within `torch.func.grad`, no tensor gives its bytes.
