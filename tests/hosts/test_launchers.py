@@ -27,6 +27,7 @@ from thinwire.wire.keys import Keys, make_keys
 
 pytestmark = [pytest.mark.slow, pytest.mark.distributed]
 
+# A lock file stays on its host. Any other would also end the other host's rank.
 RANK = """
 import json, os, pathlib, signal, socket, subprocess, sys, time
 signal.signal(signal.SIGINT, signal.SIG_DFL)  # a real rank, too, ends without a traceback
@@ -37,7 +38,7 @@ pathlib.Path("rank" + os.environ["RANK"]).write_text(json.dumps({**os.environ, "
 if "wait" in sys.argv:
     subprocess.Popen(["sleep", "600"])
     print("training", os.getpid(), flush=True)
-    while not os.path.exists("stop") or not (code := open("stop").read()):
+    while not os.path.exists("stop.lock") or not (code := open("stop.lock").read()):
         time.sleep(0.05)
     sys.exit(int(code))
 """
@@ -131,7 +132,7 @@ from thinwire.run._unedited._mailbox import Mailbox
 assert float(os.environ["THINWIRE_SILENCE"]) > 400
 Mailbox.of_rank().started.write()
 print("training", flush=True)
-while not os.path.exists("stop") or not (code := open("stop").read()):
+while not os.path.exists("stop.lock") or not (code := open("stop.lock").read()):
     time.sleep(0.05)
 open("model", "w").write(str(Mailbox.of_rank().alone.exists()))
 sys.exit(int(code))
@@ -144,14 +145,14 @@ def test_the_first_host_saves_whether_a_joiner_is_done_and_gone_or_has_failed(pc
     a.write({"t.py": OUTLASTS})
     for machine in (b.join(a.host("--silence", 400, "t.py")), a):
         machine.wait_for("(?m)^training")
-    (b.received / "stop").write_text(str(joiners))
+    (b.received / "stop.lock").write_text(str(joiners))
     if joiners:
         a.wait_for("rank 1 on b ended with exit code 3")
     else:
         b.wait_for("may leave")
         b.process.terminate()
         b.ends_with(130)
-    a.write({"stop": str(firsts)})
+    a.write({"stop.lock": str(firsts)})
     a.ends_with(firsts)
     assert (a.folder / "model").read_text() == str(bool(joiners))
 
@@ -215,7 +216,7 @@ def test_whoever_is_refused_writes_nothing_and_leaves_the_run_unharmed(pc):
     assert b"echo" not in knock(invitation, GREETING + b"echo" * 9)
     assert list(c.folder.iterdir()) == []
     for folder in (a.folder, b.received):
-        (folder / "stop").write_text("0")
+        (folder / "stop.lock").write_text("0")
     a.ends_with(0)
     b.ends_with(0, "the run has ended well")
     idle.close()
@@ -262,7 +263,7 @@ ENDINGS = {
     ),
     "a killed rank": (lambda a, b: b.rank.kill(), [1, 1, 1], "on b was killed by SIGKILL"),
     "a failed rank": (
-        lambda a, b: (a.folder / "stop").write_text("7"),
+        lambda a, b: (a.folder / "stop.lock").write_text("7"),
         [7, 1, 1],
         "rank 0 on {a} ended with exit code 7",
     ),

@@ -92,7 +92,8 @@ def back_to_the_best(model):
 def shuffled(model):
     order = torch.randperm(100)[None, :8]
     model = with_lora(model)
-    model(order, labels=order).loss.backward()
+    # A split trains without a cache, with which this family rounds differently on some processors.
+    model(order, labels=order, use_cache=False).loss.backward()
     torch.optim.SGD(model.parameters(), 0.1).step()
     return model
 
