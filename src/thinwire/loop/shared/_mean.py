@@ -374,7 +374,10 @@ class AveragingService:
 
     def _known(self, moment: Moment) -> Mean | None:
         """The last mean, if it was found from what this rank has published at that moment."""
-        last, own = self.last, self._published.get(moment)
+        return self._last_from(self._published.get(moment))
+
+    def _last_from(self, own: Weights | None) -> Mean | None:
+        last = self.last
         return last if last and own and last.own.digests == own.digests else None
 
     def _wait_for_answer(self, moment: Moment, why_give_up: Callable[[], str]) -> None:
@@ -443,8 +446,8 @@ class AveragingService:
             if own is not None and own.jumped_at > moment.steps:
                 reason = "has gone on from other weights"
             # Ranks that ask at once must get one mean. A second would be rounded differently.
-            last = self.last if asker == comm.rank else None
-            is_answered = bool(last and own and last.own.digests == own.digests)
+            last = self._last_from(own) if asker == comm.rank else None
+            is_answered = last is not None
             reports = Control(comm).share([reason, own and own.edited, is_answered], "offered")
             reasons, edited, answered = zip(*reports, strict=True)
             if any(answered):
